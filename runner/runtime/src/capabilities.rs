@@ -20,19 +20,28 @@ use crate::layer_part::{LayerEvent, LayerPart, ObjectId};
 #[cfg(doc)]
 use crate::runtime::Runtime;
 use crate::runtime::{Incarnation, LayerTar, RuntimeError};
+use crate::sync_counter::SyncCount;
 
 /// Saves a disk incrementally.
 #[async_trait]
 pub trait Checkpoints: Send + Sync {
-    /// Returns whether the disk has changed since the checkpoint `since`. This is cheap if it has not.
-    /// Otherwise the changes are synced, so that reading them is fast. The virtual machines that write to the disk
-    /// are flushed first.
+    /// Returns whether the disk has changed since the checkpoint `since`. This is cheap if it has not. The virtual
+    /// machines that write to the disk are flushed first.
     async fn has_changed(
         &self,
         incarnation: Incarnation,
         since: Option<u64>,
         flush: Flush,
     ) -> Result<bool, RuntimeError>;
+    /// Returns a count of the disk's syncs such that the checkpoint `mark` has all writes that they made durable, if one
+    /// is known.
+    async fn saved_syncs(
+        &self,
+        incarnation: Incarnation,
+        mark: u64,
+    ) -> Result<Option<SyncCount>, RuntimeError>;
+    /// Makes every change to the disk survive a power cut.
+    async fn sync_disk(&self, incarnation: Incarnation) -> Result<(), RuntimeError>;
     /// Returns the size of the next layer after the checkpoint `since` if it is known to exceed `bytes_max`. This is
     /// cheap if the changes are small, or if the whole disk is within the limit.
     async fn oversized_changes(

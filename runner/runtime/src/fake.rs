@@ -634,6 +634,19 @@ impl Checkpoints for FakeRuntime {
         Ok(host.sandboxes.get(&incarnation).ok_or(RuntimeError::NotFound)?.writes != since.unwrap_or(0))
     }
 
+    /// The fake has no devices.
+    async fn saved_syncs(
+        &self,
+        _: Incarnation,
+        _mark: u64,
+    ) -> Result<Option<crate::SyncCount>, RuntimeError> {
+        Ok(None)
+    }
+
+    async fn sync_disk(&self, _: Incarnation) -> Result<(), RuntimeError> {
+        Ok(())
+    }
+
     /// The fake does not know the size of its changes.
     async fn oversized_changes(
         &self,

@@ -23,6 +23,7 @@ mod layer_part;
 mod mount_dir;
 mod namespace;
 mod runtime;
+mod sync_counter;
 mod uptime;
 
 pub use blocking::blocking;
@@ -40,4 +41,5 @@ pub use mount_dir::MountDir;
 pub use runtime::{
     ByteStream, Exit, Finding, Found, FoundState, HaltMode, Incarnation, LayerTar, Runtime, RuntimeError,
 };
+pub use sync_counter::{SyncCount, SyncCounter};
 pub use uptime::uptime;

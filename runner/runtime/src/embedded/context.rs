@@ -354,6 +354,7 @@ impl HostContext {
             lowers,
             requester,
             tracker,
+            changed_inodes: None,
             _hold: Some(hold),
         })
     }
@@ -402,7 +403,13 @@ impl HostContext {
 
     pub(crate) fn has_changed(&self, sandbox: &Sandbox, since: Option<u64>) -> Result<bool, RuntimeError> {
         let overlay = self.overlay_dirs(sandbox)?;
-        checkpoints::has_changed(sandbox, &overlay, since).map_err(host("scan a sandbox's disk"))
+        checkpoints::has_changed(sandbox, overlay, since).map_err(host("scan a sandbox's disk"))
+    }
+
+    pub(crate) fn sync_disk(&self, sandbox: &Sandbox) -> Result<(), RuntimeError> {
+        let _hold = sandbox.mount_disk(&self.disks).map_err(host("mount a sandbox's disk"))?;
+        sandbox.sync_first_record();
+        checkpoints::sync_changes(sandbox).map_err(host("sync a sandbox's disk"))
     }
 
     /// Moves a stopped sandbox's directory to the trash and deletes it in the background. Idempotent, because

@@ -17,7 +17,7 @@ pub(crate) mod timings;
 
 use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 
 use atoll_api::ids::OrganizationId;
 use parking_lot::{Mutex, MutexGuard};
@@ -42,6 +42,7 @@ pub(crate) struct Sandbox {
     state: Mutex<State>,
     /// Says how the record is saved. The lock serializes the saves, so that readers of `state` do not wait for the disk.
     durability: Mutex<Durability>,
+    first_sync: Once,
     /// Notified on every change to the record.
     changed: watch::Sender<()>,
     disk_activity: Mutex<DiskActivity>,
@@ -79,6 +80,7 @@ impl Sandbox {
             create_us: 0,
             state,
             durability: Mutex::new(Durability::Synced),
+            first_sync: Once::new(),
             changed: watch::channel(()).0,
             disk_activity: Mutex::default(),
             disk_use: Mutex::default(),
@@ -161,6 +163,11 @@ impl Sandbox {
         *self.durability.lock() = Durability::Synced;
         self.state.lock().live = Some(live);
         Ok(())
+    }
+
+    /// Calls [`Record::sync`], unless an earlier call has. Blocking.
+    pub(crate) fn sync_first_record(&self) {
+        self.first_sync.call_once(|| Record::sync(&self.dir));
     }
 
     /// Keeps the current run's exit from being written to a record that is about to be deleted. If the removal

@@ -1,5 +1,6 @@
 //! Sandbox storage: image layers, writable disks, volumes and mounts.
 
+pub(crate) mod change_journal;
 pub(crate) mod disk;
 pub(crate) mod disk_pool;
 pub(crate) mod disk_queue;

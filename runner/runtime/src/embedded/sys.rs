@@ -342,6 +342,64 @@ pub fn start_writeback(file: &File) -> io::Result<()> {
     }
 }
 
+/// Starts writing all of a file's dirty pages, so that the next write to a mapped page updates the ctime.
+pub fn clean_pages(file: &File, wait: bool) -> io::Result<()> {
+    let after = if wait { libc::SYNC_FILE_RANGE_WAIT_AFTER } else { 0 };
+    let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE | after;
+    // SAFETY: takes no pointers.
+    checked(unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, flags) }.into())
+}
+
+/// Returns a non-blocking fanotify group that reports `events` on the file system of `dir`, with file handles.
+pub fn watch_file_system(dir: &File, events: u64) -> io::Result<File> {
+    let flags = libc::FAN_CLOEXEC | libc::FAN_NONBLOCK | libc::FAN_REPORT_FID | libc::FAN_UNLIMITED_MARKS;
+    // SAFETY: takes no pointers.
+    let fd = unsafe { libc::fanotify_init(flags, 0) };
+    checked(fd.into())?;
+    // SAFETY: the descriptor is new, and nothing else owns it.
+    let group = unsafe { File::from_raw_fd(fd) };
+    let flags = libc::FAN_MARK_ADD | libc::FAN_MARK_FILESYSTEM;
+    // SAFETY: a null path selects the descriptor itself.
+    checked(unsafe { libc::fanotify_mark(fd, flags, events, dir.as_raw_fd(), std::ptr::null()) }.into())?;
+    Ok(group)
+}
+
+/// The type of ext4's file handles, which consist of an inode number and a generation.
+pub const FILEID_INO32_GEN: u32 = 1;
+
+/// Opens an inode on the ext4 file system of `dir`, or returns `None` if it is deleted.
+pub fn open_ext4_inode(dir: &File, inode: u64, flags: c_int) -> io::Result<Option<File>> {
+    // A `file_handle`: its length, its type and its data. Generation 0 matches any.
+    let handle = [8, FILEID_INO32_GEN, u32::try_from(inode).map_err(io::Error::other)?, 0];
+    // SAFETY: the kernel reads the handle, which has the stated length and outlives the call.
+    let fd = unsafe {
+        libc::syscall(libc::SYS_open_by_handle_at, dir.as_raw_fd(), handle.as_ptr(), flags | libc::O_CLOEXEC)
+    };
+    match checked(fd) {
+        // SAFETY: the descriptor is new, and nothing else owns it.
+        Ok(()) => Ok(Some(unsafe { File::from_raw_fd(fd as RawFd) })),
+        Err(error) if error.raw_os_error() == Some(libc::ESTALE) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Returns whether any process has the file open or mapped for writing, in which case it cannot be leased. A process
+/// that opens it for writing during this call waits, or fails if it uses `O_NONBLOCK`.
+pub fn is_open_for_writing(read_only: File) -> io::Result<bool> {
+    const F_SETSIG: c_int = 10;
+    let control = |command: c_int, argument: c_int| {
+        // SAFETY: these commands take no pointers.
+        checked(unsafe { libc::fcntl(read_only.as_raw_fd(), command, argument) }.into())
+    };
+    // The default signal for a broken lease would kill this process.
+    control(F_SETSIG, libc::SIGURG)?;
+    match control(libc::F_SETLEASE, libc::F_RDLCK) {
+        Ok(()) => control(libc::F_SETLEASE, libc::F_UNLCK).map(|()| false),
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(true),
+        Err(error) => Err(error),
+    }
+}
+
 /// Discards a file system's free extents of at least `extent_bytes_min`, like fstrim(8).
 pub fn trim(mount_point: impl AsFd, extent_bytes_min: u64) -> io::Result<()> {
     const FITRIM: c_ulong = 0xC018_5879;

@@ -298,6 +298,15 @@ impl Server {
                 }
                 None => Ok(Reply::HasChanged { changed: false }),
             },
+            Call::SavedSyncs { which, mark } => match runtime.checkpoints() {
+                Some(checkpoints) => {
+                    Ok(Reply::SavedSyncs { count: checkpoints.saved_syncs(which.into(), mark).await? })
+                }
+                None => Ok(Reply::SavedSyncs { count: None }),
+            },
+            Call::SyncDisk { which } => {
+                done(runtime.checkpoints().ok_or(Unsupported::Checkpoints)?.sync_disk(which.into()).await)
+            }
             Call::OversizedChanges { which, since, bytes_max } => match runtime.checkpoints() {
                 Some(checkpoints) => {
                     let bytes = checkpoints.oversized_changes(which.into(), since, bytes_max).await?;
@@ -432,6 +441,8 @@ fn mutated_sandbox(call: &Call) -> Option<Incarnation> {
         | Call::Refusal
         | Call::ReleaseStandby
         | Call::HasChanged { .. }
+        | Call::SavedSyncs { .. }
+        | Call::SyncDisk { .. }
         | Call::OversizedChanges { .. }
         | Call::Changes { .. }
         | Call::ReadAhead { .. }

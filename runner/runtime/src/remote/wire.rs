@@ -17,6 +17,7 @@ use crate::daemon_sample::DaemonSample;
 use crate::image::{CommittedImage, Digest, Image, Layer, LayerFormat};
 use crate::layer_part::{LayerEvent, LayerPart, ObjectId};
 use crate::runtime::{Exit, Finding, Found, FoundState, Incarnation, RuntimeError};
+use crate::sync_counter::SyncCount;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Request {
@@ -112,6 +113,13 @@ pub(super) enum Call {
         which: WireIncarnation,
         since: Option<u64>,
         format: LayerFormat,
+    },
+    SavedSyncs {
+        which: WireIncarnation,
+        mark: u64,
+    },
+    SyncDisk {
+        which: WireIncarnation,
     },
     ReadAhead {
         which: WireIncarnation,
@@ -219,6 +227,9 @@ pub(super) enum Reply {
     },
     HasChanged {
         changed: bool,
+    },
+    SavedSyncs {
+        count: Option<SyncCount>,
     },
     Leased {
         had_ended: bool,
@@ -417,6 +428,8 @@ impl Call {
             Call::Refusal => "refusal",
             Call::ReleaseStandby => "release_standby",
             Call::HasChanged { .. } => "has_changed",
+            Call::SavedSyncs { .. } => "saved_syncs",
+            Call::SyncDisk { .. } => "sync_disk",
             Call::Changes { .. } => "changes",
             Call::ReadAhead { .. } => "read_ahead",
             Call::Lease { .. } => "lease",

@@ -17,7 +17,7 @@ use crate::embedded::pressure::disk::DiskPressureMonitor;
 use crate::embedded::pressure::page_cache::PageCacheReclaimer;
 use crate::embedded::pressure::swap::{RECLAIM_INTERVAL, SwapReclaimer};
 use crate::embedded::sandbox::Sandbox;
-use crate::embedded::sandbox::checkpoints::verification;
+use crate::embedded::sandbox::checkpoints::{index_cache, verification};
 use crate::embedded::sandbox::meminfo::{self, MemInfoUpdater};
 use crate::embedded::storage::disk_queue::{QUEUE_INTERVAL, QueueLimiter};
 use crate::embedded::storage::trim::{TRIM_INTERVAL, Trimmer};
@@ -107,6 +107,9 @@ pub(super) fn spawn_periodic_tasks(shared: &Arc<Shared>) {
                 tracing::warn!(sandbox_id = %incarnation.sandbox_id, %error, "cannot unmount an idle disk; will retry");
             }
         }
+    });
+    spawn_periodic(shared, "indexes", index_cache::WRITE_INTERVAL, |_: &mut (), all| {
+        index_cache::write_all(all)
     });
     spawn_periodic(shared, "verify-saves", verification::INTERVAL, |_: &mut (), all| {
         verification::verify_all(all)

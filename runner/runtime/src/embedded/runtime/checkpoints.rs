@@ -12,6 +12,7 @@ use crate::capabilities::{Changes, Checkpoints, Flush};
 use crate::embedded::sandbox::Sandbox;
 use crate::image::LayerFormat;
 use crate::runtime::{Incarnation, RuntimeError};
+use crate::sync_counter::SyncCount;
 
 #[async_trait]
 impl Checkpoints for EmbeddedRuntime {
@@ -26,6 +27,24 @@ impl Checkpoints for EmbeddedRuntime {
             // Every capture begins with this call.
             shared.flush_guests(incarnation.sandbox_id, &sandbox, flush)?;
             shared.context.has_changed(&sandbox, since)
+        })
+        .await
+    }
+
+    async fn saved_syncs(
+        &self,
+        incarnation: Incarnation,
+        mark: u64,
+    ) -> Result<Option<SyncCount>, RuntimeError> {
+        let sandbox = self.sandbox(incarnation).await?;
+        blocking(move || Ok(sandbox.disk_activity().saved_syncs(mark))).await
+    }
+
+    async fn sync_disk(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
+        let (shared, sandbox) = (self.shared.clone(), self.sandbox(incarnation).await?);
+        blocking(move || {
+            shared.flush_guests(incarnation.sandbox_id, &sandbox, Flush::BestEffort)?;
+            shared.context.sync_disk(&sandbox)
         })
         .await
     }

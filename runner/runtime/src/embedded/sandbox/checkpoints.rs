@@ -13,26 +13,31 @@
 //! absorbs the small layers before it. Once most of the stack is obsolete, one layer replaces it, except for
 //! the bases of patches that are still mostly current.
 
+pub(crate) mod index_cache;
 pub(crate) mod verification;
 
 use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use self::index_cache::IndexCache;
 use self::verification::Tracking;
 use super::Sandbox;
+use super::live::Live;
 use crate::capabilities::Changes;
-use crate::embedded::storage::disk::fs_dir;
+use crate::embedded::storage::change_journal::ChangeJournal;
+use crate::embedded::storage::disk::{device, fs_dir};
 use crate::embedded::storage::layer_stream::stream;
-use crate::embedded::storage::layers::Index;
 use crate::embedded::storage::layers::diff::{EMPTY_LAYER_BYTES, ReadMode, write_changes_as};
 use crate::embedded::storage::layers::overlay::OverlayDirs;
+use crate::embedded::storage::layers::{Index, file_clock_ns};
 use crate::image::LayerFormat;
+use crate::sync_counter::{SyncCount, SyncCounter};
 
 /// Reading more than this would keep the sandbox frozen for more than a few tens of milliseconds.
 const FROZEN_READ_BYTES_MAX: u64 = 8 << 20;
@@ -56,22 +61,75 @@ const LAYERS_MAX: usize = 48;
 const BASE_LAYERS_MAX: usize = DEEP_LAYERS / 2;
 /// The stack is rewritten when it exceeds twice the disk's usage by this much.
 const SLACK_BYTES: u64 = 64 << 20;
-/// Maximum lag of file timestamps behind the system clock.
-const FILE_CLOCK_LAG: Duration = Duration::from_millis(10);
+/// The longest tick of the clock for file timestamps.
+const FILE_CLOCK_TICK: Duration = Duration::from_millis(10);
 /// How long a mapped page may stay dirty. Until writeback, further writes to it do not update any timestamp.
-const WRITEBACK_DELAY_MAX: Duration = Duration::from_secs(40);
+const WRITEBACK_DELAY_MAX_NS: i64 = 40_000_000_000;
 
 /// Cached state that detects an unchanged disk without scanning its files.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct DiskActivity {
     /// A checkpoint mark and the device's write counter. While the counter is the same, the disk matches that
     /// checkpoint.
     since: Option<(u64, u64)>,
-    /// Start time of the last sync. All earlier changes have been written back.
-    synced_from: Option<SystemTime>,
+    /// A run of the sandbox, and its journal unless it cannot have one.
+    journal: Option<(Weak<Live>, Option<Arc<ChangeJournal>>)>,
+    indexes: IndexCache,
+    /// The latest checkpoints by mark, each with the syncs whose writes it has.
+    saved_syncs: Vec<(u64, SyncCount)>,
     /// A checkpoint mark and the expected size of the next layer, as [`has_changed`] has just measured it.
     measured: Option<(u64, u64)>,
     pub(crate) tracking: Tracking,
+}
+
+impl DiskActivity {
+    /// Forgets everything that depends on the disk's device.
+    pub(crate) fn reset(&mut self, dir: &Path) {
+        // Without its index, the next checkpoint has the whole disk.
+        let _ = self.indexes.write(dir);
+        *self = DiskActivity::default();
+    }
+
+    pub(crate) fn saved_syncs(&self, mark: u64) -> Option<SyncCount> {
+        self.saved_syncs.iter().find(|(saved, _)| *saved == mark).map(|(_, count)| *count)
+    }
+
+    fn record_syncs(&mut self, mark: u64, count: Option<SyncCount>) {
+        self.saved_syncs.retain(|(saved, _)| *saved != mark);
+        self.saved_syncs.splice(..0, count.map(|count| (mark, count)));
+        self.saved_syncs.truncate(3);
+    }
+
+    fn running_journal(&self) -> Option<Arc<ChangeJournal>> {
+        self.journal.as_ref()?.1.clone()
+    }
+}
+
+/// Returns the journal of the sandbox's current run, which the first call starts.
+fn journal(sandbox: &Sandbox) -> Option<Arc<ChangeJournal>> {
+    let live = sandbox.live().filter(|live| !live.run.kernel.properties().passes_open_flags);
+    let mut activity = sandbox.disk_activity();
+    let run = live.as_ref().map(Arc::downgrade);
+    if run.as_ref().map(Weak::as_ptr) != activity.journal.as_ref().map(|(run, _)| run.as_ptr()) {
+        let start = || {
+            device(&sandbox.dir).ok()??;
+            let started = ChangeJournal::start(&fs_dir(&sandbox.dir));
+            started
+                .inspect_err(|error| tracing::debug!(%error, "saves will scan the disk"))
+                .ok()
+                .map(Arc::new)
+        };
+        activity.journal = run.map(|run| (run, start()));
+    }
+    activity.running_journal()
+}
+
+fn sync_count(sandbox: &Sandbox) -> Option<SyncCount> {
+    SyncCounter::open(device(&sandbox.dir).ok()??).ok()?.read()
+}
+
+fn load(sandbox: &Sandbox, mark: u64) -> Option<Arc<StoredIndex>> {
+    sandbox.disk_activity().indexes.get(&sandbox.dir, mark)
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -99,50 +157,88 @@ struct Span {
     has_patches: bool,
 }
 
-/// Returns whether the disk has changed since the checkpoint, and syncs it if so. The disk must be mounted.
-/// Blocking.
-pub(crate) fn has_changed(sandbox: &Sandbox, overlay: &OverlayDirs, since: Option<u64>) -> io::Result<bool> {
-    let mount_point = fs_dir(&sandbox.dir);
+/// Returns whether the disk has changed since the checkpoint. The disk must be mounted. Blocking.
+pub(crate) fn has_changed(sandbox: &Sandbox, overlay: OverlayDirs, since: Option<u64>) -> io::Result<bool> {
+    let journal = journal(sandbox);
+    let Some(mark) = since.filter(|_| !sandbox.disk_activity().tracking.is_repair_due()) else {
+        return Ok(true);
+    };
+    let mut syncs = sync_count(sandbox);
+    let bytes = match journal {
+        Some(journal) => measure_with_journal(sandbox, overlay, mark, &journal),
+        None => measure_with_counter(sandbox, &overlay, mark, &mut syncs)?,
+    };
+    if bytes == 0 {
+        sandbox.disk_activity().record_syncs(mark, syncs);
+    } else if let Some(stored) = load(sandbox, mark) {
+        let expected = bytes.saturating_add(stored.merged_bytes(used_bytes(&fs_dir(&sandbox.dir))));
+        sandbox.disk_activity().measured = Some((mark, expected));
+    }
+    Ok(bytes > 0)
+}
+
+/// Returns the size of the changes since the checkpoint `mark`, like [`measure`].
+fn measure_with_journal(sandbox: &Sandbox, overlay: OverlayDirs, mark: u64, journal: &ChangeJournal) -> u64 {
+    let (position, changed_inodes) = journal.changes_since(Some(mark));
+    if changed_inodes.as_ref().is_some_and(|inodes| inodes.is_empty()) {
+        return 0;
+    }
+    let Some(stored) = load(sandbox, mark) else { return u64::MAX };
+    let bytes = changed_bytes(&OverlayDirs { changed_inodes, ..overlay }, &stored.index);
+    if bytes == 0 {
+        journal.record_checkpoint(mark, position, stored.index.inodes());
+    }
+    bytes
+}
+
+/// Like [`measure_with_journal`], but scans the disk unless its device has had no writes. Updates `syncs` if it syncs
+/// the disk for that.
+fn measure_with_counter(
+    sandbox: &Sandbox,
+    overlay: &OverlayDirs,
+    mark: u64,
+    syncs: &mut Option<SyncCount>,
+) -> io::Result<u64> {
     // Scanning a few files is much cheaper than a sync, which hits the host's disk even if nothing was
     // written.
-    let is_small = |mark: &u64| {
-        fs::metadata(path(&sandbox.dir, *mark)).is_ok_and(|file| file.len() <= SMALL_INDEX_BYTES)
-    };
-    let small = since.filter(is_small).and_then(|mark| StoredIndex::load(&sandbox.dir, mark));
-    if small.is_some_and(|stored| changed_bytes(overlay, &stored.index) == 0) {
-        return Ok(false);
+    if fs::metadata(path(&sandbox.dir, mark)).is_ok_and(|file| file.len() <= SMALL_INDEX_BYTES) {
+        return Ok(load(sandbox, mark).map_or(u64::MAX, |stored| changed_bytes(overlay, &stored.index)));
     }
     // Sync first, because the device's counter misses cached changes such as directory entries.
-    sync(sandbox)?;
-    let current = since.zip(sectors_written(&mount_point)?);
+    write_back(sandbox)?;
+    *syncs = sync_count(sandbox);
+    let current = Some(mark).zip(sectors_written(&fs_dir(&sandbox.dir))?);
     let last = sandbox.disk_activity().since;
-    if current.is_some() && last == current && !sandbox.disk_activity().tracking.is_repair_due() {
-        return Ok(false);
+    if current.is_some() && last == current {
+        return Ok(0);
     }
-    let Some(stored) = since.and_then(|mark| StoredIndex::load(&sandbox.dir, mark)) else { return Ok(true) };
+    let Some(stored) = load(sandbox, mark) else { return Ok(u64::MAX) };
     let has_few_writes = last.zip(current).is_some_and(|((last_mark, before), (mark, now))| {
         last_mark == mark && now.checked_sub(before).is_some_and(|sectors| sectors <= ESTIMATE_SECTORS_MAX)
     });
     let estimate = has_few_writes.then(|| estimated_bytes(overlay, &stored.index)).flatten();
     let bytes = estimate.unwrap_or_else(|| changed_bytes(overlay, &stored.index));
-    if bytes > 0 {
-        let expected = bytes.saturating_add(stored.merged_bytes(used_bytes(&mount_point)));
-        sandbox.disk_activity().measured = since.map(|mark| (mark, expected));
-        return Ok(true);
+    if bytes == 0 {
+        sandbox.disk_activity().since = current;
     }
-    sandbox.disk_activity().since = current;
-    Ok(false)
+    Ok(bytes)
 }
 
-/// Writes back the disk, if it has its own device.
-fn sync(sandbox: &Sandbox) -> io::Result<()> {
-    let mount_point = fs_dir(&sandbox.dir);
-    if sectors_written(&mount_point)?.is_some() {
-        let synced_from = SystemTime::now();
-        rustix::fs::syncfs(fs::File::open(&mount_point)?)?;
-        sandbox.disk_activity().synced_from = Some(synced_from);
+/// Makes every change to the disk survive a power cut. The disk must be mounted. Blocking.
+pub(crate) fn sync_changes(sandbox: &Sandbox) -> io::Result<()> {
+    match journal(sandbox) {
+        Some(journal) => journal.sync_if_changed(|| sync(sandbox)),
+        None => sync(sandbox),
     }
-    Ok(())
+}
+
+fn sync(sandbox: &Sandbox) -> io::Result<()> {
+    Ok(rustix::fs::syncfs(fs::File::open(fs_dir(&sandbox.dir))?)?)
+}
+
+/// Syncs the disk if it has its own device, and returns whether it has.
+fn write_back(sandbox: &Sandbox) -> io::Result<bool> {
+    Ok(device(&sandbox.dir)?.map(|_| sync(sandbox)).transpose()?.is_some())
 }
 
 /// Measures the changes since the index was written. Concurrent changes may or may not be detected.
@@ -184,7 +280,7 @@ pub(crate) fn next_layer_bytes(sandbox: &Sandbox, overlay: &OverlayDirs, since: 
     write_changes_as(
         LayerFormat::Patches,
         overlay,
-        &plan.index,
+        &plan.previous.index,
         plan.from,
         i64::MAX,
         ReadMode::SizeOnly,
@@ -220,28 +316,28 @@ pub(crate) fn read_ahead(
         return Ok(None);
     }
     let plan = LayerPlan::new(sandbox, since, ReadMode::Live);
-    if measure(&overlay, &plan.index, plan.from, ReadMode::SizeOnly) <= FROZEN_READ_BYTES_MAX {
+    let changed_inodes = journal(sandbox).and_then(|journal| journal.changes_since(plan.since).1);
+    let overlay = OverlayDirs { changed_inodes, ..overlay };
+    if measure(&overlay, &plan.previous.index, plan.from, ReadMode::SizeOnly) <= FROZEN_READ_BYTES_MAX {
         return Ok(None);
     }
     // Otherwise, a large file that was written just now would be read again by the next checkpoint.
-    std::thread::sleep(FILE_CLOCK_LAG);
-    let barrier_at = SystemTime::now();
+    std::thread::sleep(FILE_CLOCK_TICK);
+    let barrier_ns = file_clock_ns();
     wait_for_writes()?;
-    sync(sandbox)?;
-    plan.read(sandbox, overlay, format, Some(barrier_at)).map(Some)
+    let settled_ns = if write_back(sandbox)? { barrier_ns } else { barrier_ns - WRITEBACK_DELAY_MAX_NS };
+    plan.read(sandbox, overlay, format, Some(settled_ns)).map(Some)
 }
 
 /// The plan for the next checkpoint layer.
 struct LayerPlan {
     since: Option<u64>,
-    /// The index of the previous checkpoint.
-    index: Index,
+    previous: Arc<StoredIndex>,
     /// The layers that are retained.
     below: Vec<Span>,
     replaces: Option<u32>,
     /// The new layer contains the changes after this checkpoint number.
     from: u32,
-    ahead: Option<ReadAhead>,
     is_repair: bool,
 }
 
@@ -249,50 +345,55 @@ impl LayerPlan {
     fn new(sandbox: &Sandbox, since: Option<u64>, mode: ReadMode) -> LayerPlan {
         let is_repair = sandbox.disk_activity().tracking.is_repair_due();
         let since = since.filter(|_| !is_repair);
-        let stored = since.and_then(|mark| StoredIndex::load(&sandbox.dir, mark));
+        let stored = since.and_then(|mark| load(sandbox, mark));
         let retained = stored
             .as_ref()
             .map_or(0, |stored| stored.retained_layers(used_bytes(&fs_dir(&sandbox.dir)), mode));
         let replaces = stored.as_ref().map(|stored| (stored.layers.len() - retained) as u32);
-        let StoredIndex { index, layers: mut below, ahead } = stored.unwrap_or_default();
-        let from = below.get(retained).map_or(if retained == 0 { 0 } else { index.number }, |span| span.from);
-        below.truncate(retained);
-        LayerPlan { since, index, below, replaces, from, ahead, is_repair }
+        let previous = stored.unwrap_or_default();
+        let newest = if retained == 0 { 0 } else { previous.index.number };
+        let from = previous.layers.get(retained).map_or(newest, |span| span.from);
+        let below = previous.layers[..retained].to_vec();
+        LayerPlan { since, previous, below, replaces, from, is_repair }
     }
 
-    /// `barrier_at` is set if the sandbox is running. All writes that began before that time have ended.
+    /// `settled_ns` is set if the sandbox is running. All writes that began before that time are on the device.
     fn read(
         self,
         sandbox: &Arc<Sandbox>,
         overlay: OverlayDirs,
         format: LayerFormat,
-        barrier_at: Option<SystemTime>,
+        settled_ns: Option<i64>,
     ) -> io::Result<Changes> {
-        let mode = if barrier_at.is_some() { ReadMode::Live } else { ReadMode::Quiesced };
-        let LayerPlan { since, index, below: mut layers, replaces, from, ahead, is_repair } = self;
-        let mount_point = fs_dir(&sandbox.dir);
-        let before = ahead.and_then(|ahead| ahead.of);
+        let mode = if settled_ns.is_some() { ReadMode::Live } else { ReadMode::Quiesced };
+        let LayerPlan { since, previous, below: mut layers, replaces, from, is_repair } = self;
+        let before = previous.ahead.and_then(|ahead| ahead.of);
         let ahead = (mode == ReadMode::Live).then_some(ReadAhead { of: before.or(since) });
 
-        let writes = sectors_written(&mount_point)?;
-        let synced_from = sandbox.disk_activity().synced_from.take();
-        let racy_since = match synced_from {
-            Some(begin) => begin - FILE_CLOCK_LAG,
-            None => SystemTime::now() - WRITEBACK_DELAY_MAX,
-        };
-        let racy_since = barrier_at.map_or(racy_since, |at| racy_since.min(at - FILE_CLOCK_LAG));
-        let racy_since = racy_since.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let racy_since_ns = racy_since.as_nanos() as i64;
+        let (writes, syncs) = (sectors_written(&fs_dir(&sandbox.dir))?, sync_count(sandbox));
+        let journal = journal(sandbox);
+        let (position, changed_inodes) = journal.as_ref().map(|journal| journal.changes_since(since)).unzip();
+        let overlay = OverlayDirs { changed_inodes: changed_inodes.flatten(), ..overlay };
+        let racy_since_ns = settled_ns.unwrap_or_else(file_clock_ns);
         let mark: u64 = rand::random();
         let sandbox = sandbox.clone();
         let layer = stream(move |out| {
             let mut out = CountingWriter { out, bytes: 0 };
-            let index = write_changes_as(format, &overlay, &index, from, racy_since_ns, mode, &mut out)?;
+            let index =
+                write_changes_as(format, &overlay, &previous.index, from, racy_since_ns, mode, &mut out)?;
             layers.push(Span { from, bytes: out.bytes, has_patches: index.has_patches });
-            let (stored, mut activity) = (StoredIndex { index, layers, ahead }, sandbox.disk_activity());
-            let save = || stored.save(&sandbox.dir, mark, [since, before]);
+            let (stored, keep) = (Arc::new(StoredIndex { index, layers, ahead }), [since, before]);
+            let is_running = sandbox.live().is_some();
+            let activity = &mut *sandbox.disk_activity();
+            let save = || activity.indexes.insert(&sandbox.dir, (mark, stored.clone()), keep, is_running);
             activity.tracking.finish_checkpoint(stored.index.number, is_repair, save)?;
             activity.since = writes.map(|writes| (mark, writes));
+            // A read-ahead is not consistent until a check finds no later changes.
+            activity.record_syncs(mark, syncs.filter(|_| ahead.is_none()));
+            if let Some((journal, position)) = journal.zip(position) {
+                journal.retain_checkpoints(&keep);
+                journal.record_checkpoint(mark, position, stored.index.inodes());
+            }
             Ok(())
         })?;
         Ok(Changes { layer, mark, replaces, is_repair })
@@ -322,8 +423,8 @@ impl StoredIndex {
             if above + layer.bytes > merge_bytes || layer.has_patches && !is_deep {
                 break;
             }
-            // A large patch waits for as much new data, or every save of a deep stack would rewrite it.
-            if !layer.has_patches || layer.bytes <= above {
+            // A large layer waits for as much new data, or every save of a deep stack would rewrite it.
+            if layer.bytes <= above || !layer.has_patches && above + layer.bytes <= SHALLOW_MERGE_BYTES {
                 retained = level;
             }
             above += layer.bytes;
@@ -354,7 +455,6 @@ impl StoredIndex {
         self.layers[retained..].iter().map(|layer| layer.bytes).sum()
     }
 
-    /// Returns `None` if the index is missing or unreadable, which results in a full checkpoint.
     fn load(dir: &Path, mark: u64) -> Option<StoredIndex> {
         rmp_serde::from_slice(&fs::read(path(dir, mark)).ok()?).ok()
     }

@@ -7,7 +7,6 @@ use std::io;
 use std::sync::Arc;
 
 use super::Sandbox;
-use super::checkpoints::DiskActivity;
 use crate::embedded::storage::disk::{DiskHold, Disks, device};
 
 #[derive(Default)]
@@ -53,7 +52,7 @@ impl Sandbox {
             return Ok(());
         }
         // The next loop device has another write counter.
-        *self.disk_activity() = DiskActivity::default();
+        self.disk_activity().reset(&self.dir);
         disks.release(&self.dir)
     }
 }

@@ -40,6 +40,8 @@ pub(crate) struct KernelProperties {
     /// Whether the kernel boots before the daemon starts, and holds back writes. See [`Kernel::wait_for_boot`] and
     /// [`Kernel::flush`].
     pub(crate) is_guest: bool,
+    /// Whether a program can open a file on the host with `O_NONBLOCK`, which rules out a change journal.
+    pub(crate) passes_open_flags: bool,
     pub(crate) daemon_access: DaemonAccess,
 }
 
@@ -53,6 +55,7 @@ impl Kernel {
                 daemon_is_init: true,
                 can_resize_live: true,
                 is_guest: false,
+                passes_open_flags: true,
                 daemon_access: DaemonAccess::ExecuteOnly,
             },
             Kernel::Gvisor => KernelProperties {
@@ -64,6 +67,7 @@ impl Kernel {
                 daemon_is_init: false,
                 can_resize_live: true,
                 is_guest: false,
+                passes_open_flags: false,
                 daemon_access: DaemonAccess::Readable,
             },
             Kernel::Vm => KernelProperties {
@@ -73,6 +77,7 @@ impl Kernel {
                 daemon_is_init: false,
                 can_resize_live: false,
                 is_guest: true,
+                passes_open_flags: true,
                 daemon_access: DaemonAccess::Readable,
             },
         }

@@ -59,6 +59,7 @@ pub mod overlay;
 pub(crate) mod unlisted;
 
 pub use index::Index;
+pub(crate) use index::file_clock_ns;
 pub use unpack::Limits;
 pub(crate) use unpack::OPAQUE_XATTR;
 

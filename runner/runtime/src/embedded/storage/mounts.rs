@@ -340,7 +340,7 @@ pub(crate) fn executable(path: &Path) -> io::Result<OwnedFd> {
 }
 
 /// Major and minor version of a release such as `6.18.44-fc`.
-fn kernel_version(release: &str) -> Option<(u32, u32)> {
+pub(super) fn kernel_version(release: &str) -> Option<(u32, u32)> {
     let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(str::parse);
     Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
 }

@@ -20,6 +20,7 @@ use crate::image::{CommittedImage, Digest, Image, Layer, LayerFormat};
 use crate::layer_part::{LayerEvent, LayerPart, ObjectId};
 use crate::remote::wire::{Call, Reply, WireIncarnation};
 use crate::runtime::{Incarnation, LayerTar, RuntimeError};
+use crate::sync_counter::SyncCount;
 
 #[async_trait]
 impl Checkpoints for RemoteRuntime {
@@ -31,6 +32,24 @@ impl Checkpoints for RemoteRuntime {
     ) -> Result<bool, RuntimeError> {
         match self.call(Call::HasChanged { which: incarnation.into(), since, flush }).await?.reply {
             Reply::HasChanged { changed } => Ok(changed),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    async fn saved_syncs(
+        &self,
+        incarnation: Incarnation,
+        mark: u64,
+    ) -> Result<Option<SyncCount>, RuntimeError> {
+        match self.call(Call::SavedSyncs { which: incarnation.into(), mark }).await?.reply {
+            Reply::SavedSyncs { count } => Ok(count),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    async fn sync_disk(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
+        match self.call(Call::SyncDisk { which: incarnation.into() }).await?.reply {
+            Reply::Done => Ok(()),
             other => Err(unexpected(&other)),
         }
     }

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io, thread};
 
-use super::{INDEX_DIR, StoredIndex};
+use super::INDEX_DIR;
+use super::index_cache::IndexCache;
 use crate::embedded::sandbox::Sandbox;
 use crate::embedded::storage::disk::{device, fs_dir};
 use crate::embedded::storage::write_tracking::{DiskTracker, WriteTracer};
@@ -85,12 +86,17 @@ pub(crate) fn verify_all(sandboxes: &[(Incarnation, Arc<Sandbox>)]) {
 }
 
 fn verify(incarnation: Incarnation, sandbox: &Sandbox) -> io::Result<()> {
-    let activity = sandbox.disk_activity();
+    let mut activity = sandbox.disk_activity();
+    // The next check for changes scans the whole disk.
+    if let Some(journal) = activity.running_journal() {
+        journal.retain_checkpoints(&[]);
+    }
     let Some(((tracker, verified), (mark, _))) = activity.tracking.trusted().zip(activity.since) else {
         return Ok(());
     };
+    let Some(stored) = activity.indexes.get(&sandbox.dir, mark) else { return Ok(()) };
     drop(activity);
-    let Some(StoredIndex { index, .. }) = StoredIndex::load(&sandbox.dir, mark) else { return Ok(()) };
+    let index = &stored.index;
     let mounted = device(&sandbox.dir)?;
     let pace = || -> io::Result<()> {
         thread::sleep(BLOCK_PAUSE);
@@ -107,7 +113,9 @@ fn verify(incarnation: Incarnation, sandbox: &Sandbox) -> io::Result<()> {
             "write tracking has missed a change, so recent saves of this disk may be corrupt; the next save reads the \
              whole disk"
         );
-        return sandbox.disk_activity().tracking.request_repair(&sandbox.dir);
+        let mut activity = sandbox.disk_activity();
+        activity.indexes = IndexCache::default();
+        return activity.tracking.request_repair(&sandbox.dir);
     }
     if let Tracking::Trusted { verified, .. } = &mut sandbox.disk_activity().tracking {
         *verified = index.number;
@@ -117,6 +125,7 @@ fn verify(incarnation: Incarnation, sandbox: &Sandbox) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use super::super::StoredIndex;
     use super::*;
 
     #[test]

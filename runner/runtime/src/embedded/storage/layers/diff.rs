@@ -9,6 +9,7 @@ use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::Arc;
 
 use rustix::fs::{
     AtFlags, FileType, Mode, OFlags, SeekFrom, Stat, fstat, lgetxattr, llistxattr, openat, readlinkat, seek,
@@ -19,10 +20,11 @@ use rustix::io::Errno;
 use super::assembly::{LIST_BYTES_MAX, list_bytes};
 use super::blocks::{BlockTable, FILE_BYTES_MIN, LargeFile, is_patchable};
 use super::budget::Budget;
-use super::index::{DirIndex, Index, IndexBuilder};
+use super::index::{DirIndex, Index, IndexBuilder, Selection};
 use super::overlay::{EntrySource, Origin, OverlayDirs, OverlayReader, join};
 use super::unpack::{ID_MAX, Limits, proc_fd_path};
 use crate::embedded::storage::write_tracking::Baseline;
+use crate::embedded::sys;
 use crate::image::LayerFormat;
 use crate::layer_tar::patch::BLOCK_BYTES;
 use crate::layer_tar::{
@@ -53,6 +55,12 @@ pub enum ReadMode {
     /// Like `SizeOnly`, but skips most small files in unchanged directories. The size is a lower bound, and the
     /// resulting index is incomplete.
     Estimate,
+}
+
+impl ReadMode {
+    fn reads_content(self) -> bool {
+        matches!(self, ReadMode::Quiesced | ReadMode::Live)
+    }
 }
 
 /// Writes all changes in an overlay, whose sandbox must be stopped or frozen.
@@ -93,8 +101,11 @@ pub fn write_changes_as(
     let tar = if mode == ReadMode::Live { TarWriter::with_padding(out) } else { TarWriter::new(out) };
     let (links, listed) = (HashMap::new(), HashSet::new());
     let budget = Budget::new(Limits::default());
+    // Only a complete walk can measure the renamed directories.
+    let inodes = overlay.changed_inodes.as_ref().filter(|_| from > 0 && before.renamed_bytes == 0);
     let mut walk = Walk {
         overlay,
+        selection: inodes.map(|inodes| before.select(from, inodes)),
         reader,
         tar,
         mode,
@@ -112,12 +123,16 @@ pub fn write_changes_as(
         walk.write_dir(b"")?;
     }
     // Stack of directories to visit.
-    let mut pending = vec![PendingDir::default()];
+    let is_sampled = walk.selection.is_some() && root.changed <= before.number;
+    let mut pending = vec![PendingDir { is_sampled, ..PendingDir::default() }];
     while let Some(dir) = pending.pop() {
         walk.visit_dir(&dir, &mut pending)?;
     }
     if from > 0 && walk.links.values().any(|links| links.written < links.total) {
         return Err(io::Error::other("only some of a file's hard links have changed"));
+    }
+    if walk.selection.is_some() && mode.reads_content() {
+        walk.builder.copy_skipped(from);
     }
     walk.builder.current.has_patches = walk.tar.has_patches();
     walk.tar.finish()?;
@@ -126,6 +141,8 @@ pub fn write_changes_as(
 
 struct Walk<'a, W: Write> {
     overlay: &'a OverlayDirs,
+    /// If set, no other entry of an unchanged directory has changed.
+    selection: Option<Selection<'a>>,
     reader: OverlayReader<'a>,
     tar: TarWriter<W>,
     budget: Budget,
@@ -167,7 +184,7 @@ struct PendingDir {
     force_changed: bool,
     /// Whether an opaque ancestor hides older layers here.
     is_covered: bool,
-    /// Whether to examine only the names in [`Index::sample`].
+    /// Whether to examine only the names in [`Walk::sample`].
     is_sampled: bool,
 }
 
@@ -186,8 +203,14 @@ impl<W: Write> Walk<'_, W> {
             self.write_marker(path, OPAQUE_NAME)?;
         }
         let mut found = Vec::new();
-        let sample = is_sampled.then(|| dir.upper_entries(self.builder.before.sample(path)?)).flatten();
+        let sample = (*is_sampled && !force_changed).then(|| dir.upper_entries(self.sample(path)?)).flatten();
         let is_complete = sample.is_none();
+        if let Some(before) = self.builder.before.dirs.get(path).filter(|_| !is_complete) {
+            dir_index.removed.clone_from(&before.removed);
+            if self.mode.reads_content() {
+                dir_index.entries.clone_from(&before.entries);
+            }
+        }
         for (name, source) in sample.map_or_else(|| dir.entries(), Ok)? {
             let full_path = join(path, &name);
             if full_path.len() > PATH_BYTES_MAX {
@@ -243,7 +266,10 @@ impl<W: Write> Walk<'_, W> {
             } else if let Some(table) = self.builder.before.tables.get(&full_path) {
                 self.builder.current.tables.insert(full_path.clone(), table.clone());
             }
-            if FileType::from_raw_mode(stat.st_mode) == FileType::Directory {
+            let is_skipped = !has_changed
+                && self.builder.before.dirs.contains_key(&full_path)
+                && self.selection.as_ref().is_some_and(|names| !names.contains_key(full_path.as_slice()));
+            if FileType::from_raw_mode(stat.st_mode) == FileType::Directory && !is_skipped {
                 let replaces = self.builder.replaces(path, &name, &full_path);
                 let parent_origin = dir.origin.clone();
                 subdirs.push(PendingDir {
@@ -252,13 +278,21 @@ impl<W: Write> Walk<'_, W> {
                     replaces,
                     force_changed,
                     is_covered,
-                    is_sampled: self.mode == ReadMode::Estimate && !has_changed,
+                    is_sampled: (self.mode == ReadMode::Estimate || self.selection.is_some())
+                        && changed <= self.builder.before.number,
                 });
             }
         }
-        self.builder.current.dirs.insert(path.clone(), dir_index);
+        self.builder.current.dirs.insert(path.clone(), Arc::new(dir_index));
         pending.extend(subdirs.into_iter().rev());
         Ok(())
+    }
+
+    /// Returns the names to examine in a directory that has the same names as at the last checkpoint.
+    fn sample(&self, path: &[u8]) -> Option<Vec<Vec<u8>>> {
+        let Some(selection) = &self.selection else { return self.builder.before.sample(path) };
+        let names = selection.get(path).into_iter().flatten().map(|name| name.to_vec());
+        self.builder.before.dirs.contains_key(path).then(|| names.collect())
     }
 
     /// `changed` is the checkpoint at which the entry last changed.
@@ -312,7 +346,7 @@ impl<W: Write> Walk<'_, W> {
     /// Begins to track the writes to a large file that is about to be read.
     fn baseline(&self, source: EntrySource<'_>, stat: &Stat, file: &File) -> Option<Baseline> {
         let is_tracked = self.format == LayerFormat::Patches
-            && matches!(self.mode, ReadMode::Quiesced | ReadMode::Live)
+            && self.mode.reads_content()
             && !source.is_lower
             && stat.st_size as u64 >= FILE_BYTES_MIN;
         let epoch = self.overlay.tracker.as_ref().filter(|_| is_tracked)?.begin_epoch(stat.st_dev)?;
@@ -344,7 +378,7 @@ impl<W: Write> Walk<'_, W> {
         self.budget.charge(head)?;
         let (before, number) = (self.builder.before.tables.get(path), self.builder.current.number);
         let may_inherit = before.is_none()
-            && matches!(self.mode, ReadMode::Quiesced | ReadMode::Live)
+            && self.mode.reads_content()
             && (self.from == 0 || !self.builder.before.covers(path));
         let inherited =
             may_inherit.then(|| BlockTable::of_image(&self.overlay.lowers, path, head.size)).flatten();
@@ -394,6 +428,10 @@ impl<W: Write> Walk<'_, W> {
                 let file = File::from(openat(dir, name, flags, Mode::empty())?);
                 let file = self.reader.content(file, source, full_path)?;
                 head.size = stat.st_size as u64;
+                if self.mode == ReadMode::Quiesced && !source.is_lower {
+                    // Write tracking would count a write that ends after the baseline as a change.
+                    sys::clean_pages(&file, head.size >= FILE_BYTES_MIN)?;
+                }
                 let baseline = self.baseline(source, stat, &file);
                 head.sparse = sparse_map(&file, head.size)?;
                 Ok((head, Some(file), baseline))

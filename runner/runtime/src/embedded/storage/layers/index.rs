@@ -5,13 +5,15 @@
 //! rename, link and attribute change updates the ctime, and no process can set it back. The index also
 //! records removals, because a layer needs a whiteout for each.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::sync::Arc;
 
 use rustix::fs::Stat;
-use serde::{Deserialize, Serialize};
+use rustix::time::{ClockId, clock_gettime};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::blocks::BlockTable;
-use super::overlay::join;
+use super::overlay::{join, split};
 
 /// Sentinel ctime for an entry that could have changed again within the same timestamp. It never matches a
 /// real ctime.
@@ -21,14 +23,35 @@ const SMALL_FILE_BYTES: i64 = 32 << 10;
 /// The typical size of an entry's headers and padding in a layer.
 const HEADER_BYTES: u64 = 2 << 10;
 
+/// Returns a time that is not later than the ctime of any future change.
+pub(crate) fn file_clock_ns() -> i64 {
+    let now = clock_gettime(ClockId::RealtimeCoarse);
+    now.tv_sec * 1_000_000_000 + now.tv_nsec
+}
+
+/// The names that a checkpoint must examine, by directory.
+pub(super) type Selection<'a> = HashMap<&'a [u8], BTreeSet<&'a [u8]>>;
+
+/// Consecutive indexes share their unchanged directories.
+type Dirs = BTreeMap<Vec<u8>, Arc<DirIndex>>;
+
+fn serialize_dirs<S: Serializer>(dirs: &Dirs, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_map(dirs.iter().map(|(path, dir)| (path, &**dir)))
+}
+
+fn deserialize_dirs<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Dirs, D::Error> {
+    let dirs = BTreeMap::<Vec<u8>, DirIndex>::deserialize(deserializer)?;
+    Ok(dirs.into_iter().map(|(path, dir)| (path, Arc::new(dir))).collect())
+}
+
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Index {
     /// Number of the last checkpoint, or 0 if there is none.
     pub number: u32,
     pub(super) root: Option<IndexEntry>,
     /// Directories by path. The root's path is empty.
-    #[serde(rename = "folders")]
-    pub(super) dirs: BTreeMap<Vec<u8>, DirIndex>,
+    #[serde(rename = "folders", serialize_with = "serialize_dirs", deserialize_with = "deserialize_dirs")]
+    pub(super) dirs: Dirs,
     /// Size of the image's files in renamed directories. They are in the checkpoint but not on the disk.
     #[serde(default)]
     pub renamed_bytes: u64,
@@ -66,6 +89,32 @@ pub(super) struct IndexEntry {
 }
 
 impl Index {
+    pub(crate) fn inodes(&self) -> impl Iterator<Item = u64> {
+        self.dirs.values().flat_map(|dir| dir.entries.values()).map(|entry| entry.inode)
+    }
+
+    /// Selects the entries that a layer with all changes after checkpoint `from` may need, and their ancestors, given
+    /// the `inodes` that have changed since this index.
+    pub(super) fn select(&self, from: u32, inodes: &HashSet<u64>) -> Selection<'_> {
+        // Comparing with a range first is several times as fast as hashing the inode of every entry.
+        let range = inodes.iter().copied().min().unwrap_or(1)..=inodes.iter().copied().max().unwrap_or(0);
+        let is_needed = |entry: &IndexEntry| {
+            entry.changed > from
+                || entry.changed_at_ns == RACY_CTIME
+                || range.contains(&entry.inode) && inodes.contains(&entry.inode)
+        };
+        let mut selection = Selection::new();
+        for (path, dir) in &self.dirs {
+            for (name, _) in dir.entries.iter().filter(|(_, entry)| is_needed(entry)) {
+                let (mut parent, mut name) = (path.as_slice(), name.as_slice());
+                while selection.entry(parent).or_default().insert(name) && !parent.is_empty() {
+                    (parent, name) = split(parent);
+                }
+            }
+        }
+        selection
+    }
+
     /// Estimates the size of one layer with all changes after checkpoint `from`.
     pub fn bytes_since(&self, from: u32) -> u64 {
         let mut bytes: u64 = 0;
@@ -151,6 +200,26 @@ impl<'a> IndexBuilder<'a> {
             changed: self.current.number,
             size: Some(stat.st_size),
         })
+    }
+
+    /// Adds the directories and block tables that a walk has skipped, because they have not changed after checkpoint
+    /// `from`.
+    pub(super) fn copy_skipped(&mut self, from: u32) {
+        let is_skipped = |dirs: &Dirs, path: &[u8]| {
+            let (parent, name) = split(path);
+            dirs.get(parent).and_then(|dir| dir.entries.get(name)).is_some_and(|entry| entry.changed <= from)
+        };
+        // A directory sorts before its descendants.
+        for (path, dir) in &self.before.dirs {
+            if is_skipped(&self.current.dirs, path) {
+                self.current.dirs.entry(path.clone()).or_insert_with(|| dir.clone());
+            }
+        }
+        for (path, table) in &self.before.tables {
+            if is_skipped(&self.current.dirs, path) {
+                self.current.tables.entry(path.clone()).or_insert_with(|| table.clone());
+            }
+        }
     }
 
     pub(super) fn since(&self, path: &[u8]) -> u32 {

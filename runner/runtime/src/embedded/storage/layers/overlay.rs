@@ -4,7 +4,7 @@
 //! directory with a *redirect* to the old path. OCI layers have no redirects, so this module presents a
 //! renamed directory as an opaque one that contains its merged contents.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -35,12 +35,21 @@ pub struct OverlayDirs {
     pub _hold: Option<DiskHold>,
     /// Set if `upper` is on a loop device of its own.
     pub(crate) tracker: Option<Arc<DiskTracker>>,
+    /// If set, only these inodes of `upper` have changed since the last checkpoint.
+    pub(crate) changed_inodes: Option<HashSet<u64>>,
 }
 
 impl OverlayDirs {
     /// Describes an ordinary directory, which has no lower layers.
     pub fn plain(dir: &Path) -> OverlayDirs {
-        OverlayDirs { upper: dir.to_owned(), lowers: Vec::new(), requester: None, tracker: None, _hold: None }
+        OverlayDirs {
+            upper: dir.to_owned(),
+            lowers: Vec::new(),
+            requester: None,
+            tracker: None,
+            changed_inodes: None,
+            _hold: None,
+        }
     }
 }
 
@@ -207,7 +216,7 @@ pub(super) fn join(dir: &[u8], name: &[u8]) -> Vec<u8> {
 }
 
 /// Splits a path into its parent and its last component.
-fn split(path: &[u8]) -> (&[u8], &[u8]) {
+pub(super) fn split(path: &[u8]) -> (&[u8], &[u8]) {
     match path.iter().rposition(|byte| *byte == b'/') {
         Some(slash) => (&path[..slash], &path[slash + 1..]),
         None => (b"", path),

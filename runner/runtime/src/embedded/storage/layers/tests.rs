@@ -23,6 +23,7 @@ mod docker;
 mod formats;
 mod full_disk;
 mod indexed;
+mod journal;
 mod limits;
 mod linked_files;
 mod orphans;
@@ -228,8 +229,12 @@ impl Mutator {
                 }
             }
             9 => {
-                if let Some(from) = self.existing() {
-                    let _ = fs::rename(from, &path);
+                // On ext4, this failure updates the parent's mtime without an event for the change journal.
+                if let Some(from) = self.existing()
+                    && fs::rename(&from, &path)
+                        .is_err_and(|error| error.kind() == io::ErrorKind::DirectoryNotEmpty)
+                {
+                    File::open(from.parent().unwrap()).unwrap().set_modified(SystemTime::now()).unwrap();
                 }
             }
             10 => drop(rustix::fs::mknodat(

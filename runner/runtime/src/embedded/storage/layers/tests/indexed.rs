@@ -45,7 +45,14 @@ impl Fixture {
             Some(ObjectRequester { store: self.store.clone(), layers: vec![*layer], fifo: self.events() });
         let mut tar = Vec::new();
         diff::write_layer(
-            &OverlayDirs { upper: self.subdir("upper"), lowers, requester, tracker: None, _hold: None },
+            &OverlayDirs {
+                upper: self.subdir("upper"),
+                lowers,
+                requester,
+                tracker: None,
+                changed_inodes: None,
+                _hold: None,
+            },
             &mut tar,
         )
         .unwrap();

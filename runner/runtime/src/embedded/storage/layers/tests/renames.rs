@@ -38,8 +38,14 @@ fn renamed_directories_round_trip_through_checkpoints() {
         for generation in 0..2 {
             let [upper, work] = ["upper", "work"].map(|name| fixture.subdir(&format!("{name}{generation}")));
             let _overlay = Overlay::mount_with("redirect_dir=on", &merged, &stack, Some((&upper, &work)));
-            let dirs =
-                OverlayDirs { upper, lowers: stack.clone(), requester: None, tracker: None, _hold: None };
+            let dirs = OverlayDirs {
+                upper,
+                lowers: stack.clone(),
+                requester: None,
+                tracker: None,
+                changed_inodes: None,
+                _hold: None,
+            };
             let mut index = Index::default();
             for round in 0..4 {
                 for _ in 0..3 {
@@ -81,7 +87,8 @@ fn renamed_directory_is_written_once_and_needs_its_image() {
     let [upper, work, merged] = ["upper", "work", "merged"].map(|name| fixture.subdir(name));
     let lowers = vec![fixture.add(&Tar::new().file("src/large", &[1; 100_000]).end()).unwrap()];
     let _overlay = Overlay::mount_with("redirect_dir=on", &merged, &lowers, Some((&upper, &work)));
-    let dirs = OverlayDirs { upper, lowers, requester: None, tracker: None, _hold: None };
+    let dirs =
+        OverlayDirs { upper, lowers, requester: None, tracker: None, changed_inodes: None, _hold: None };
     let (mut first, mut second) = (Vec::new(), Vec::new());
 
     fs::rename(merged.join("src"), merged.join("lib")).unwrap();
