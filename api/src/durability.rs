@@ -8,6 +8,7 @@ pub const ON_PARTITION: &str = "atoll/on-partition";
 pub const CHECKPOINT_INTERVAL: &str = "atoll/checkpoint-interval";
 pub const CHECKPOINT_HISTORY: &str = "atoll/checkpoint-history";
 pub const COPIES: &str = "atoll/copies";
+pub const SAVE_BEFORE_REPLY: &str = "atoll/save-before-reply";
 pub const WAKE_ON_REQUEST: &str = "atoll/wake-on-request";
 pub const CHECKPOINT_INTERVAL_S: u32 = 60;
 /// The interval has a lower bound because each restore point briefly freezes the sandbox.
@@ -24,6 +25,8 @@ pub struct Durability {
     pub checkpoint_interval_s: u32,
     /// The target number of disk replicas on other nodes.
     pub copies: usize,
+    /// Whether replies wait until the writes before them are saved.
+    pub saves_before_reply: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,6 +53,7 @@ impl Default for Durability {
             on_partition: OnPartition::Fence,
             checkpoint_interval_s: CHECKPOINT_INTERVAL_S,
             copies: 1,
+            saves_before_reply: true,
         }
     }
 }
@@ -90,7 +94,12 @@ impl Durability {
             Some((_, Ok(copies))) if (1..=COPIES_MAX).contains(&copies) => copies,
             Some((text, _)) => return invalid(COPIES, &format!("a number from 1 to {COPIES_MAX}"), text),
         };
-        Ok(Durability { on_node_loss, on_partition, checkpoint_interval_s, copies })
+        let saves_before_reply = match labels.get(SAVE_BEFORE_REPLY).map(String::as_str) {
+            None | Some("true") => true,
+            Some("false") => false,
+            Some(other) => return invalid(SAVE_BEFORE_REPLY, "`true` or `false`", other),
+        };
+        Ok(Durability { on_node_loss, on_partition, checkpoint_interval_s, copies, saves_before_reply })
     }
 }
 
@@ -128,11 +137,18 @@ mod tests {
             (ON_PARTITION, "keep-running"),
             (CHECKPOINT_INTERVAL, "0"),
             (COPIES, "2"),
+            (SAVE_BEFORE_REPLY, "false"),
         ]);
         let (on_node_loss, on_partition) = (OnNodeLoss::Keep, OnPartition::KeepRunning);
         assert_eq!(
             parsed,
-            Ok(Durability { on_node_loss, on_partition, checkpoint_interval_s: 0, copies: 2 })
+            Ok(Durability {
+                on_node_loss,
+                on_partition,
+                checkpoint_interval_s: 0,
+                copies: 2,
+                saves_before_reply: false
+            })
         );
         assert!(Durability::default().can_fail_over());
         for label in [(ON_NODE_LOSS, "keep"), (ON_PARTITION, "keep-running")] {
@@ -159,6 +175,7 @@ mod tests {
             (CHECKPOINT_INTERVAL, "1m"),
             (COPIES, "0"),
             (COPIES, "all"),
+            (SAVE_BEFORE_REPLY, "no"),
         ] {
             let error = parse(&[(label, value)]).unwrap_err();
             assert!(error.contains(label) && error.contains(value), "{error}");

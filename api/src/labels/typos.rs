@@ -6,14 +6,15 @@ use super::https_ports::HTTPS_PORTS;
 use super::request_host::REQUEST_HOST;
 use crate::architecture::ARCHITECTURE;
 use crate::durability::{
-    CHECKPOINT_HISTORY, CHECKPOINT_INTERVAL, COPIES, ON_NODE_LOSS, ON_PARTITION, WAKE_ON_REQUEST,
+    CHECKPOINT_HISTORY, CHECKPOINT_INTERVAL, COPIES, ON_NODE_LOSS, ON_PARTITION, SAVE_BEFORE_REPLY,
+    WAKE_ON_REQUEST,
 };
 use crate::isolation::{DOCKER, ISOLATION, Isolation};
 
 const NAMESPACE: &str = "atoll";
 /// A sandbox that lacks one of these labels runs with weaker isolation.
 const SECURITY_LABELS: [&str; 2] = [ISOLATION, DOCKER];
-const OTHER_LABELS: [&str; 9] = [
+const OTHER_LABELS: [&str; 10] = [
     ARCHITECTURE,
     CHECKPOINT_HISTORY,
     CHECKPOINT_INTERVAL,
@@ -22,6 +23,7 @@ const OTHER_LABELS: [&str; 9] = [
     ON_NODE_LOSS,
     ON_PARTITION,
     REQUEST_HOST,
+    SAVE_BEFORE_REPLY,
     WAKE_ON_REQUEST,
 ];
 /// A name of at most this length tolerates only one edit, so that `worker` is not a typo of `docker`.

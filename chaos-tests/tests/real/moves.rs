@@ -9,7 +9,6 @@ use anyhow::{Context, Result, ensure};
 use atoll_testkit::host_sandboxes;
 use atoll_wait::poll_until;
 use reqwest::Method;
-use serde_json::Value;
 use tokio::process::Command;
 
 use crate::drills::atoll;
@@ -254,7 +253,7 @@ async fn no_quorum(world: Arc<World>) -> Result<()> {
     assert_not_restarted(&world, &owned)
 }
 
-/// Creates a sandbox and waits until a checkpoint includes its test file.
+/// Creates a sandbox whose restore point includes its test file.
 pub async fn checkpointed_sandbox(world: &World) -> Result<Sandbox> {
     checkpointed_sandbox_on(world, world.random_node()).await
 }
@@ -263,16 +262,6 @@ async fn checkpointed_sandbox_on(world: &World, owner: usize) -> Result<Sandbox>
     let (sandbox, _) = create_on_node(world, owner, &[]).await?.swap_remove(0);
     world.exec(owner, &sandbox.id, "sh -c 'echo kept > ~/file'").await?;
     world.exec(owner, &sandbox.id, HEARTBEAT_SCRIPT).await?;
-    let checkpoint_time = || async {
-        let response = world.api(owner, Method::GET, &format!("/sandbox/{}", sandbox.id), None).await.ok()?;
-        Some(response.body["backupCreatedAt"].clone())
-    };
-    // The first checkpoint may have started before the write.
-    for _ in 0..2 {
-        let before = checkpoint_time().await.context("the sandbox is missing")?;
-        let later = || async { checkpoint_time().await.filter(|at| *at != Value::Null && *at != before) };
-        poll_until(RESTORE_POINT_TIMEOUT, "the sandbox has a new checkpoint", later).await?;
-    }
     Ok(sandbox)
 }
 

@@ -36,8 +36,8 @@ pub use atoll_api::access::Issuer;
 pub use change_log::ChangeCursor;
 pub use command::{FencePromise, Intervals, LeaseTerms, NewSandbox, RegionCommand};
 pub use durability::{
-    BackupGap, LiveNodes, Loss, PendingSave, RemovalLock, RemovalRisk, RestorePointState, SaveNeed,
-    SaveProgress,
+    BackupGap, LiveNodes, Loss, PendingSave, Protection, RemovalLock, RemovalRisk, RestorePointState,
+    SaveNeed, SaveProgress,
 };
 pub use index::NodeUsage;
 pub use inheritance::Successor;

@@ -16,6 +16,7 @@ mod idle;
 pub mod incidents;
 pub mod lease;
 pub mod moves;
+pub mod reply_gate;
 mod restore_point_confirmation;
 pub mod restore_point_trigger;
 pub mod secrets;
@@ -118,6 +119,16 @@ impl Owner {
                 });
                 self.region
                     .read(|state| self.disks.diff_marks().prune(|sandbox_id| state.is_gone(sandbox_id)));
+            }
+        })
+    }
+
+    /// Adds the restore points that were taken for replies to the automatic histories, once they are due.
+    pub fn keep_deferred_history(self: Arc<Self>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let mut tick = ticker(IDLE_CHECK_INTERVAL);
+            while cancel.run_until_cancelled(tick.tick()).await.is_some() {
+                cancel.run_until_cancelled(self.captures.keep_deferred()).await;
             }
         })
     }

@@ -6,6 +6,7 @@ mod daemon_tunnel;
 pub mod dialer;
 pub mod directory;
 pub mod forward;
+mod gated_stream;
 mod hedge;
 pub mod key_uses;
 pub mod local;

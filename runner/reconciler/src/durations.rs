@@ -18,6 +18,8 @@ const BUCKETS: [f64; 12] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0, 
 pub struct OperationMetrics {
     durations: Family<Labels, Histogram>,
     pub(crate) save_repairs: Counter,
+    /// Seconds for which replies were held until the writes before them were saved.
+    pub reply_waits: Histogram,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -31,6 +33,7 @@ impl Default for OperationMetrics {
         OperationMetrics {
             durations: Family::new_with_constructor(|| Histogram::new(BUCKETS)),
             save_repairs: Counter::default(),
+            reply_waits: Histogram::new(BUCKETS),
         }
     }
 }
@@ -42,6 +45,12 @@ impl OperationMetrics {
             "Time that an operation on a sandbox of this node took, by operation and result",
             Unit::Seconds,
             self.durations.clone(),
+        );
+        registry.register_with_unit(
+            "atoll_reply_wait",
+            "Time for which a sandbox's reply waited until the writes before it were saved",
+            Unit::Seconds,
+            self.reply_waits.clone(),
         );
         registry.register(
             "atoll_save_repairs",

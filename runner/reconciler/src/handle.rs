@@ -11,7 +11,8 @@ use atoll_api::egress::{EgressEvent, EgressLog};
 use atoll_api::ids::{Generation, ImageRef, SandboxId};
 use atoll_images::ImageSource;
 use atoll_runtime::{
-    ByteStream, CommittedImage, Finding, Flush, Incarnation, Outgoing, Runtime, RuntimeError, blocking,
+    ByteStream, CommittedImage, Finding, Flush, Incarnation, Outgoing, Runtime, RuntimeError, SyncCount,
+    Unsupported, blocking,
 };
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -372,6 +373,20 @@ impl RunnerHandle {
         flush: Flush,
     ) -> Result<bool, RuntimeError> {
         self.operations.has_changed(incarnation, since, flush).await
+    }
+
+    /// See [`atoll_runtime::Checkpoints::saved_syncs`].
+    pub async fn saved_syncs(
+        &self,
+        incarnation: Incarnation,
+        mark: u64,
+    ) -> Result<Option<SyncCount>, RuntimeError> {
+        self.runtime.checkpoints().ok_or(Unsupported::Checkpoints)?.saved_syncs(incarnation, mark).await
+    }
+
+    /// See [`atoll_runtime::Checkpoints::sync_disk`].
+    pub async fn sync_disk(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
+        self.runtime.checkpoints().ok_or(Unsupported::Checkpoints)?.sync_disk(incarnation).await
     }
 
     /// See [`atoll_runtime::DiskPressure::frozen_for_disk`]. Never completes without that capability.

@@ -89,6 +89,9 @@ impl RegionState {
             ReportDiskPressure { sandbox_id, placement, is_frozen } => {
                 self.report_disk_pressure(sandbox_id, placement, is_frozen)
             }
+            ReportAhead { sandbox_id, placement, is_ahead } => {
+                self.report_ahead(sandbox_id, placement, is_ahead)
+            }
             ReportUnresponsive { sandbox_id, placement, desired_version, is_unresponsive } => {
                 self.report_unresponsive(sandbox_id, placement, desired_version, is_unresponsive)
             }

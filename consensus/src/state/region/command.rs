@@ -204,6 +204,13 @@ pub enum RegionCommand {
         placement: Placement,
         is_frozen: bool,
     },
+    /// Records whether the disk has acknowledged changes that its restore point lacks. Requires
+    /// [`ClusterState::is_upgraded`](crate::state::cluster::ClusterState::is_upgraded).
+    ReportAhead {
+        sandbox_id: SandboxId,
+        placement: Placement,
+        is_ahead: bool,
+    },
     /// Records whether the sandbox's daemon has stopped responding.
     ReportUnresponsive {
         sandbox_id: SandboxId,

@@ -22,7 +22,7 @@ use atoll_api::ids::NodeId;
 
 pub use loss::{BackupGap, Loss};
 pub use removal::{RemovalLock, RemovalRisk};
-pub use saving::{LiveNodes, PendingSave, RestorePointState, SaveNeed, SaveProgress};
+pub use saving::{LiveNodes, PendingSave, Protection, RestorePointState, SaveNeed, SaveProgress};
 
 use super::{NodeHealth, RegionState, SandboxRecord, SavedDisk};
 

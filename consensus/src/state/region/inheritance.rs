@@ -119,6 +119,7 @@ impl SandboxRecord {
             history: _,
             // Valid for one placement.
             frozen_at: _,
+            ahead_at: _,
         } = storage;
 
         match successor {

@@ -83,6 +83,8 @@ pub struct Storage {
     /// Set from a stop until `last_restore_point` has the final contents of the disk. Meanwhile the sandbox does not
     /// fail over.
     pub is_unsaved: bool,
+    /// The placement whose disk has acknowledged changes that the restore point lacks. See [`SandboxRecord::is_ahead`].
+    pub ahead_at: Option<Placement>,
     /// The latest restart from a restore point after the loss of a node. No decision of the state machine depends on
     /// it.
     pub failover: Option<Failover>,

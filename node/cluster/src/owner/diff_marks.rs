@@ -1,4 +1,4 @@
-//! Tracks the restore points that were taken only for a diff, so that diffs do not evict a sandbox's automatic
+//! Tracks the restore points that were taken only for a diff or a reply, so that they do not evict a sandbox's automatic
 //! checkpoints. The marks are in memory: after a restart, one such restore point may enter the history or miss it.
 
 use std::collections::BTreeSet;
@@ -12,6 +12,10 @@ pub struct DiffMarks {
     requested: Mutex<BTreeSet<SandboxId>>,
     /// The sandboxes whose restore point was left out of the history.
     withheld: Mutex<BTreeSet<SandboxId>>,
+    /// The sandboxes whose next restore point is for a reply.
+    pub(super) for_reply: Mutex<BTreeSet<SandboxId>>,
+    /// The sandboxes whose withheld restore point enters the history when that is due.
+    pub(super) deferred: Mutex<BTreeSet<SandboxId>>,
 }
 
 impl DiffMarks {
@@ -33,7 +37,7 @@ impl DiffMarks {
 
     /// Forgets the sandboxes that are gone.
     pub(super) fn prune(&self, is_gone: impl Fn(SandboxId) -> bool) {
-        for marks in [&self.requested, &self.withheld] {
+        for marks in [&self.requested, &self.withheld, &self.for_reply, &self.deferred] {
             marks.lock().retain(|sandbox_id| !is_gone(*sandbox_id));
         }
     }

@@ -7,7 +7,9 @@ use std::time::Duration;
 use atoll_api::ids::SandboxId;
 use atoll_api::sandbox::{Desired, Phase};
 use atoll_consensus::group::RegionGroup;
-use atoll_consensus::state::region::{PendingSave, RegionState, SandboxRecord, SaveNeed, SaveProgress};
+use atoll_consensus::state::region::{
+    LiveNodes, PendingSave, RegionState, SandboxRecord, SaveNeed, SaveProgress,
+};
 use atoll_ops::OpError;
 use atoll_ops::volume_names::volume_name;
 use atoll_store::replicator::Replicator;
@@ -24,6 +26,9 @@ use crate::context::NodeContext;
 /// restore point that waits for the same transfer, so the delay doubles.
 const REPEAT_DELAY: Duration = Duration::from_secs(3);
 const REPEAT_DELAY_MAX: Duration = Duration::from_secs(30);
+
+/// How long a saved disk's operation waits for the owner to end a suspension of failover.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A disk that an operation must save.
 pub struct Disk {
@@ -45,6 +50,10 @@ impl Disk {
 
     pub fn for_diff(id: SandboxId, record: &SandboxRecord) -> Disk {
         Disk { purpose: Purpose::Diff, ..Disk::new(id, record) }
+    }
+
+    pub(super) fn for_reply(id: SandboxId, record: &SandboxRecord) -> Disk {
+        Disk { purpose: Purpose::Reply, ..Disk::new(id, record) }
     }
 
     /// Makes the save fail unless the virtual machines that write to the disk flush their dirty pages. A stop must not
@@ -107,7 +116,11 @@ impl DiskSaver {
     /// Returns whether a saved disk survives the loss of its node. Otherwise only an explicit request waits for a
     /// restore point.
     pub fn can_replicate(&self) -> bool {
-        self.replicator.live_nodes().can_replicate()
+        self.live_nodes().can_replicate()
+    }
+
+    pub(super) fn live_nodes(&self) -> LiveNodes {
+        self.replicator.live_nodes()
     }
 
     /// Returns the volumes to save together with a sandbox.
@@ -123,9 +136,28 @@ impl DiskSaver {
         let saves = disks.into_iter().map(move |Disk { id, subject, save, purpose }| async move {
             let saving = self.draining.run_until_cancelled(self.save_disk(id, &save, purpose));
             let saved = timeout_at(deadline, saving).await.ok().flatten().unwrap_or(Err(Cause::InProgress));
-            saved.map_err(|cause| Unsaved { subject, cause })
+            saved.map_err(|cause| Unsaved { subject, cause })?;
+            let _ = timeout_at(deadline.min(Instant::now() + CATCH_UP_TIMEOUT), self.caught_up(id)).await;
+            Ok(())
         });
         Box::pin(async move { join_all(saves).await.into_iter().collect() })
+    }
+
+    async fn caught_up(&self, id: SandboxId) {
+        let mut changes = self.region.changes();
+        let is_ahead = || matches!(self.read_disk(id, |_, record| record.is_ahead()), Ok(true));
+        while self.can_replicate() && is_ahead() && changes.changed().await.is_ok() {}
+    }
+
+    /// Like [`DiskSaver::save`], but a shutdown does not end the wait, and one copy is never enough.
+    pub(super) async fn save_for_reply(&self, disk: &Disk, deadline: Instant) -> Result<(), Unsaved> {
+        let saved = match self.can_replicate() {
+            true => timeout_at(deadline, self.save_disk(disk.id, &disk.save, disk.purpose)).await,
+            false => Ok(Err(Cause::Failed("no other node is up".into()))),
+        };
+        saved
+            .unwrap_or(Err(Cause::InProgress))
+            .map_err(|cause| Unsaved { subject: disk.subject.clone(), cause })
     }
 
     async fn save_disk(
@@ -139,6 +171,8 @@ impl DiskSaver {
                 self.read_disk(id, |state, record| (record.clone(), state.save_need(record)))?;
             match need {
                 _ if first_request.has_failed_over(&record) => return Err(Cause::NodeLost),
+                // A sandbox replies before the region has recorded that it runs.
+                SaveNeed::Nothing if purpose == Purpose::Reply && record.phase == Phase::Pending => {}
                 SaveNeed::Nothing | SaveNeed::Unsupported => return Ok(()),
                 SaveNeed::NodeLost => return Err(Cause::NodeLost),
                 SaveNeed::Archiving => return Err(Cause::InProgress),

@@ -27,6 +27,8 @@ struct RestorePointRequest {
     restore_point_ms: u64,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_for_diff: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_for_reply: bool,
     #[serde(default)]
     flush: Flush,
 }
@@ -58,6 +60,8 @@ pub enum Purpose {
     FlushedSave,
     /// The restore point is only read, and stays out of the sandbox's automatic history.
     Diff,
+    /// A reply waits for the restore point, which enters the automatic history only at the usual intervals.
+    Reply,
 }
 
 pub struct RestorePointTrigger {
@@ -83,7 +87,11 @@ impl RestorePointTrigger {
             mark: saved_mark,
             restore_point_ms: restore_point_ms(record),
             is_for_diff: purpose == Purpose::Diff,
-            flush: if purpose == Purpose::FlushedSave { Flush::Required } else { Flush::BestEffort },
+            is_for_reply: purpose == Purpose::Reply,
+            flush: match purpose {
+                Purpose::FlushedSave | Purpose::Reply => Flush::Required,
+                Purpose::Save | Purpose::Diff => Flush::BestEffort,
+            },
         };
         if owner == self.link.local_node() {
             return self.schedule(request).await;
@@ -111,6 +119,9 @@ impl RestorePointTrigger {
         }
         if request.is_for_diff {
             self.diff_marks.request(request.sandbox_id);
+        }
+        if request.is_for_reply {
+            self.diff_marks.for_reply.lock().insert(request.sandbox_id);
         }
         let due_ms = self.runner.request_checkpoint(request.incarnation(), request.restore_point_ms).await;
         due_ms.map(Scheduled::DueAt).map_err(|error| error.to_string())

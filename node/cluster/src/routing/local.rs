@@ -1,5 +1,5 @@
-//! Connects to this node's sandboxes and records their activity. Every connection passes through here,
-//! whichever node and listener accepted it.
+//! Connects to this node's sandboxes, records their activity and gates their replies. Every connection passes through
+//! here, whichever node and listener accepted it.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -11,9 +11,12 @@ use atoll_api::ids::{Generation, SandboxId};
 use atoll_daemon_client::{Limits, Request};
 use atoll_mesh::dial::{ByteStream, DIAL_DEADLINE_MS, IdleTimer};
 use atoll_reconciler::{RunnerDialError, RunnerHandle};
+use atoll_runtime::Incarnation;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use crate::owner::reply_gate::{ReplyGate, Writes};
 use crate::routing::activity::Activity;
+use crate::routing::gated_stream::GatedStream;
 
 /// Minimum interval between activity updates for one connection.
 const TOUCH_INTERVAL: Duration = Duration::from_secs(1);
@@ -25,6 +28,8 @@ const SERVICE_PORT_LIMITS: Limits = Limits { timeout: SERVICE_PORT_TIMEOUT, body
 pub struct LocalSandboxes {
     pub runner: RunnerHandle,
     pub activity: Arc<Activity>,
+    /// `None` if the runtime takes no restore points.
+    pub gate: Option<Arc<ReplyGate>>,
 }
 
 impl LocalSandboxes {
@@ -42,18 +47,18 @@ impl LocalSandboxes {
         {
             dialled = self.runner.dial(sandbox_id, generation, target).await;
         }
-        let stream = dialled?;
+        let mut stream: ByteStream = Box::new(dialled?);
+        if let Some(gate) = &self.gate {
+            let writes = if target == Target::Daemon { Writes::All } else { Writes::Synced };
+            let passage = gate.passage(Incarnation { sandbox_id, generation }, writes);
+            stream = Box::new(GatedStream::new(stream, passage.ok_or(RunnerDialError::NotHere)?));
+        }
         if idle_timer == IdleTimer::Ignore {
-            return Ok(Box::new(stream));
+            return Ok(stream);
         }
         self.activity.touch(sandbox_id);
         let activity = self.activity.clone();
-        Ok(Box::new(TrackedStream {
-            stream: Box::new(stream),
-            sandbox_id,
-            activity,
-            touched_at: Instant::now(),
-        }))
+        Ok(Box::new(TrackedStream { stream, sandbox_id, activity, touched_at: Instant::now() }))
     }
 
     /// Waits for a service to open `port`, and returns whether it did. The daemon refuses immediately if no

@@ -57,6 +57,9 @@ fn backup(record: &SandboxRecord) -> (&'static str, Option<&SavedDisk>) {
 
 const FROZEN_FOR_DISK: &str = "the sandbox is frozen, because its node is almost out of disk space; it resumes when \
                                the node has 1 GiB free, so delete sandboxes or snapshots, or enlarge the node's disk";
+const AHEAD: &str = "the sandbox's node was lost with changes that have no replica; the sandbox resumes when the node \
+                     returns. To restart it from its restore point and lose those changes, set the label \
+                     atoll/save-before-reply=false";
 const FAILING_OVER: &str = "the sandbox's node was lost; the sandbox restarts from its restore point as soon as another node has capacity";
 
 /// Removes the values of variables and the proxy's credentials, unless the caller could read them inside the sandbox.
@@ -98,6 +101,7 @@ pub(crate) fn sandbox_for(
         Phase::Stopped | Phase::Running | Phase::Paused => (record.stop_reason.clone(), None),
         _ if is_failing_over => (Some(FAILING_OVER.to_owned()), None),
         _ if !matches!(state, SandboxState::Error | SandboxState::BuildFailed) => (None, None),
+        Phase::Lost if record.withholds_failover() => (Some(AHEAD.to_owned()), Some(true)),
         Phase::Lost => (
             Some(
                 "the sandbox's node was lost and cannot be reached; the sandbox resumes when the node returns, or \

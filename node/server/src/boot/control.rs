@@ -24,6 +24,7 @@ use atoll_cluster::owner::egress_policies::EgressPolicies;
 use atoll_cluster::owner::egress_proxy;
 use atoll_cluster::owner::lease::LeaseController;
 use atoll_cluster::owner::moves::Mover;
+use atoll_cluster::owner::reply_gate::ReplyGate;
 use atoll_cluster::owner::restore_point_trigger::RestorePointTrigger;
 use atoll_cluster::owner::secrets::SandboxSecrets;
 use atoll_cluster::owner::uploads::RestorePointUploader;
@@ -128,7 +129,6 @@ impl Control {
         let forwarder = Arc::new(Forwarder::new(&node));
         let region_links = forwarder.region_links.clone();
         process.tasks.spawn(process.cancel.clone().run_until_cancelled_owned(region_links.clone().run()));
-        let local = LocalSandboxes { runner: runner.clone(), activity: activity.clone() };
         let key_uses = Arc::new(KeyUses::open(process.layout.key_uses_file()));
         let users = cluster.clone();
         let logins = node.settings.component(move |settings| Logins::configured(settings, &users))?;
@@ -142,7 +142,6 @@ impl Control {
             link: link.clone(),
             diff_marks: Arc::default(),
         });
-        let dial = Arc::new(Dialer::new(&node, directory.clone(), local.clone()));
         let (audit, audit_writer) = AuditLog::open(&process.layout.audit_dir(), process.cancel.clone())?;
         process.tasks.spawn(audit_writer);
         let draining = CancellationToken::new();
@@ -153,6 +152,13 @@ impl Control {
             restore_point_trigger.clone(),
             draining.clone(),
         ));
+        let gate = (config.runtime.kind != RuntimeKind::Docker)
+            .then(|| Arc::new(ReplyGate::new(&node, runner.clone(), disks.clone())));
+        if let Some(gate) = gate.clone() {
+            process.tasks.spawn(gate.run(process.cancel.clone()));
+        }
+        let local = LocalSandboxes { runner: runner.clone(), activity: activity.clone(), gate };
+        let dial = Arc::new(Dialer::new(&node, directory.clone(), local.clone()));
         let domain_prober = Arc::new(Prober::new(*me, link.clone()));
         let dependencies = Dependencies {
             activity: activity.clone(),
@@ -277,6 +283,7 @@ impl Control {
         tasks.spawn(owner.clone().sync_assignments(cancel.clone()));
         tasks.spawn(owner.clone().enforce_idle_timeouts(cancel.clone()));
         tasks.spawn(owner.clone().prune_activity(cancel.clone()));
+        tasks.spawn(owner.clone().keep_deferred_history(cancel.clone()));
         tasks.spawn(owner.clone().report_disk_pressure(cancel.clone()));
         tasks.spawn(owner.clone().report_unresponsive(cancel.clone()));
         tasks.spawn(owner.clone().collect_incidents(cancel.clone()));

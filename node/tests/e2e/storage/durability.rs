@@ -1,5 +1,6 @@
 //! Acknowledged data survives stops, node failures and changes of membership. Each test has its own cluster.
 
+mod acknowledged;
 pub(super) mod cluster;
 mod model;
 mod pruning;
@@ -18,6 +19,8 @@ pub fn tests() -> Vec<Trial> {
         suite.test(&format!("durability::{name}"), move || catch_panic(body))
     };
     vec![
+        test(Suite::Default, "a_failover_keeps_acknowledged_writes", || acknowledged::kills(1)),
+        test(Suite::Faults, "many_failovers_keep_acknowledged_writes", || acknowledged::kills(12)),
         test(Suite::Default, "random_operations_match_the_model", || model::run(Setup::Gvisor, 1, 34)),
         test(Suite::Faults, "a_thousand_operations_on_gvisor_match_the_model", || {
             model::run(Setup::Gvisor, 4, 1000)

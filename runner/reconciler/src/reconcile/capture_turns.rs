@@ -9,6 +9,10 @@ use atoll_runtime::Incarnation;
 
 use super::{CAPTURE_DEADLINE, Kind, Reconciler};
 
+/// This many times the usual number of checkpoints may run if a client waits for them. Most of those are small, and
+/// must not queue behind large ones.
+const REQUESTED_FACTOR: usize = 4;
+
 /// When each organization last began a capture or checkpoint.
 #[derive(Debug, Default)]
 pub(super) struct CaptureTurns(BTreeMap<Option<OrganizationId>, Instant>);
@@ -37,7 +41,10 @@ impl Reconciler {
         let running: Vec<_> =
             self.operations.values().filter(is_same_kind).map(|other| self.organization_of(*other)).collect();
         let organization = self.organization_of(incarnation);
-        if running.len() >= self.captures_max + usize::from(!running.contains(&organization)) {
+        let is_requested = kind == Kind::Checkpoint
+            && self.slots.get(&incarnation).is_some_and(|slot| slot.checkpointing.is_requested);
+        let usual_max = if is_requested { self.captures_max * REQUESTED_FACTOR } else { self.captures_max };
+        if running.len() >= usual_max + usize::from(!running.contains(&organization)) {
             return false;
         }
         self.capture_turns.0.retain(|_, began_at| now - *began_at < CAPTURE_DEADLINE);

@@ -44,7 +44,7 @@ pub(super) struct CheckpointSchedule {
     /// Consecutive failures. They cause backoff, because each attempt freezes the sandbox.
     failures: u32,
     /// Whether a caller waits for a checkpoint that has not begun yet.
-    is_requested: bool,
+    pub(super) is_requested: bool,
     /// Whether a caller waits for the checkpoint that is in flight.
     began_requested: bool,
     /// Whether the sandbox was stopped when the latest checkpoint began.

@@ -93,7 +93,8 @@ impl RegionState {
             }
             (None, Disk::Image | Disk::Awaited) => false,
         };
-        can_restore && (is_given_up || !record.storage.is_unsaved) && self.may_replace_owner(record)
+        let is_current = !record.storage.is_unsaved && !record.withholds_failover();
+        can_restore && (is_given_up || is_current) && self.may_replace_owner(record)
     }
 
     /// Returns whether the sandbox may get another owner once its node is down. The old instance must be unable to

@@ -54,6 +54,15 @@ pub enum SaveNeed {
     Unsupported,
 }
 
+/// What must have a write before a reply acknowledges it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Protection {
+    /// The owner's disk, so that the write survives a power cut.
+    LocalDisk,
+    /// Also a saved restore point.
+    Replica,
+}
+
 /// Whether the restore point is up to date, as the API reports it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RestorePointState<'a> {
@@ -128,6 +137,17 @@ impl SandboxRecord {
         self.warm_pool().is_none() && self.spec.link.is_none()
     }
 
+    /// Returns whether replies have acknowledged changes that the restore point may lack.
+    pub fn is_ahead(&self) -> bool {
+        self.storage.ahead_at == Some(self.placement) && !self.is_archived()
+    }
+
+    /// Returns whether the sandbox waits for its node because it [is ahead](SandboxRecord::is_ahead). A user accepts
+    /// the loss by turning off [`atoll_api::durability::SAVE_BEFORE_REPLY`].
+    pub fn withholds_failover(&self) -> bool {
+        self.is_ahead() && self.durability().saves_before_reply
+    }
+
     /// Returns whether the restore point is saved, and has every change up to `time_ms` on the owner's clock.
     pub fn is_saved_as_of(&self, time_ms: u64, live: &LiveNodes) -> bool {
         self.restore_point().is_some_and(|last| last.taken_at_ms >= time_ms && live.is_saved(last))
@@ -144,7 +164,7 @@ impl SandboxRecord {
             (Desired::Archived, _) if self.is_archive_awaited() => RestorePointState::InProgress,
             (Desired::Archived, _) => RestorePointState::Completed,
             (_, Some(failure)) => RestorePointState::Error(failure),
-            _ if self.storage.is_unsaved => RestorePointState::InProgress,
+            _ if self.storage.is_unsaved || self.is_ahead() => RestorePointState::InProgress,
             _ if self.storage.last_restore_point.is_some() => RestorePointState::Completed,
             _ => RestorePointState::None,
         }
@@ -160,6 +180,20 @@ impl RegionState {
             up: members.clone().filter(|node_id| self.is_up(node_id)).collect(),
             region_size: members.filter(|node_id| !self.is_given_up(node_id)).count(),
         }
+    }
+
+    /// Returns `None` if the sandbox's replies do not wait for its writes.
+    pub fn protection(&self, record: &SandboxRecord) -> Option<Protection> {
+        let durability = record.durability();
+        let has_replicas = record.takes_restore_points()
+            && durability.can_fail_over()
+            && durability.checkpoint_interval_s > 0
+            && self.nodes.values().filter(|node| !node.is_given_up).nth(HOLDERS_MIN - 1).is_some();
+        durability.saves_before_reply.then_some(if has_replicas {
+            Protection::Replica
+        } else {
+            Protection::LocalDisk
+        })
     }
 
     /// Returns nodes for which one copy of a restore point counts as saved, because a backup makes its own copy.

@@ -97,6 +97,8 @@ pub(super) struct StoredRecord {
     failover: Option<Failover>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_unsaved: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    ahead_at: Option<Placement>,
     #[serde(default, skip_serializing_if = "History::is_empty")]
     history: History,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -135,6 +137,7 @@ impl From<SandboxRecord> for StoredRecord {
             checkpoint: record.storage.last_restore_point,
             failover: record.storage.failover,
             is_unsaved: record.storage.is_unsaved,
+            ahead_at: record.storage.ahead_at,
             history: record.storage.history,
             checkpoint_failure: record.storage.restore_point_failure,
             parent: record.origin.parent,
@@ -207,6 +210,7 @@ impl From<StoredRecord> for SandboxRecord {
                 last_restore_point: stored.checkpoint,
                 failover: stored.failover,
                 is_unsaved: stored.is_unsaved,
+                ahead_at: stored.ahead_at,
                 history: stored.history,
                 restore_point_failure: stored.checkpoint_failure,
                 memory: stored.memory,

@@ -363,6 +363,7 @@ impl RegionState {
         if let Some(is_saved) = is_saved.filter(|is_saved| *is_saved || is_transition) {
             self.update_record(sandbox_id, |record| {
                 record.storage.is_unsaved = !is_saved;
+                record.storage.ahead_at.take_if(|_| is_saved);
                 record.storage.restore_point_failure = None;
             });
         }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use atoll_api::durability::{Durability, OnPartition};
 use atoll_api::ids::SandboxId;
 use atoll_api::labels::{LABELS_MAX, LabelUpdate, keep_pinned};
-use atoll_api::sandbox::{Desired, Phase};
+use atoll_api::sandbox::{Desired, Phase, Placement};
 
 use crate::state::region::apply::ApplyResult;
 use crate::state::region::{CapturePurpose, Disk, Failover, RegionRejection, RegionState, SavedDisk};
@@ -57,6 +57,17 @@ impl RegionState {
             record.pinned_labels = pinned;
             record.trim_history();
         })
+    }
+
+    pub(crate) fn report_ahead(
+        &mut self,
+        sandbox_id: SandboxId,
+        placement: Placement,
+        is_ahead: bool,
+    ) -> ApplyResult {
+        self.reported_record(sandbox_id, placement)?;
+        self.update_record(sandbox_id, |record| record.storage.ahead_at = is_ahead.then_some(placement));
+        Ok(())
     }
 
     pub(crate) fn archive_lost(&mut self, sandbox_id: SandboxId, now_ms: u64) -> ApplyResult {

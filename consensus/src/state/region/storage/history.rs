@@ -20,6 +20,7 @@ use crate::state::region::{
 
 /// The number of rollbacks that a history lists.
 const ROLLBACKS_MAX: usize = 20;
+const HISTORY_GAP_MS_MIN: u64 = 5000;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct History {
@@ -207,6 +208,18 @@ impl SandboxRecord {
         let newest = self.storage.history.entries.iter().rfind(|entry| entry.is_automatic);
         interval_ms > 0
             && newest.is_none_or(|entry| now_ms.saturating_sub(entry.disk.taken_at_ms) >= interval_ms)
+    }
+
+    /// Returns whether the history may keep a restore point that was taken for a reply. While a sandbox stays busy, the
+    /// gaps between its automatic checkpoints double up to the interval.
+    pub fn is_history_spaced(&self, now_ms: u64) -> bool {
+        let interval_ms = u64::from(self.durability().checkpoint_interval_s) * 1000;
+        let automatic = self.storage.history.entries.iter().rev().filter(|entry| entry.is_automatic);
+        let mut times_ms = automatic.map(|entry| entry.disk.taken_at_ms);
+        let Some(newest_ms) = times_ms.next() else { return true };
+        let gap_ms = times_ms.next().map(|earlier_ms| newest_ms.saturating_sub(earlier_ms));
+        let doubled_ms = gap_ms.filter(|gap_ms| *gap_ms <= 2 * interval_ms).map_or(0, |gap_ms| 2 * gap_ms);
+        now_ms.saturating_sub(newest_ms) >= doubled_ms.max(HISTORY_GAP_MS_MIN).min(interval_ms)
     }
 
     /// The ID and name of each manual checkpoint that the owner has not reported yet.

@@ -1,6 +1,6 @@
 //! Tests for checkpoints, failover and restores.
 
-use atoll_api::durability::{ON_NODE_LOSS, ON_PARTITION};
+use atoll_api::durability::{ON_NODE_LOSS, ON_PARTITION, SAVE_BEFORE_REPLY};
 use atoll_api::sandbox::{Desired, Phase};
 
 use super::world::*;
@@ -400,6 +400,31 @@ fn removing_the_node_releases_an_unsaved_sandbox() {
     assert!(world.state.may_restart(world.record(1)));
     world.accept(place(1, at(2, 2)));
     assert!(!world.record(1).storage.is_unsaved);
+}
+
+#[test]
+fn a_disk_that_is_ahead_waits_for_its_node_until_it_is_saved_or_the_loss_is_accepted() {
+    let report =
+        |is_ahead| RegionCommand::ReportAhead { sandbox_id: sandbox_id(1), placement: at(1, 1), is_ahead };
+    let labels = [(SAVE_BEFORE_REPLY.to_owned(), "false".to_owned())].into();
+    let accept_loss = RegionCommand::SetLabels { sandbox_id: sandbox_id(1), labels, now_ms: 0 };
+    for release in
+        [report(false), accept_loss, RegionCommand::GiveUpNode { node_id: atoll_api::ids::NodeId(1) }]
+    {
+        let mut world = World::with_nodes(3).running(1, 1);
+        world.accept(declare_fencing(1));
+        world.accept(report(true));
+        // This restore point may have been read before the latest reply.
+        world.accept(report_checkpoint(1, (1, 1), held_by(&[1, 2])));
+        world.accept(set_health(1, NodeHealth::Down));
+        assert!(!world.state.may_restart(world.record(1)));
+
+        world.accept(release.clone());
+
+        assert!(world.state.may_restart(world.record(1)), "{release:?}");
+        world.accept(place(1, at(2, 2)));
+        assert!(!world.record(1).is_ahead());
+    }
 }
 
 #[test]

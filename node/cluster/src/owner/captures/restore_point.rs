@@ -5,7 +5,7 @@ use atoll_common::clock::now_ms;
 use atoll_consensus::capture::{Replicas, is_stop_saved, report_restore_point, restore_point_outcome};
 use atoll_consensus::group::GroupError;
 use atoll_consensus::state::region::{
-    CaptureOutcome, Footprint, HistoryCommand, RegionCommand, RegionOutcome, SavedDisk,
+    CaptureOutcome, Footprint, HistoryCommand, RegionCommand, RegionOutcome, SandboxRecord, SavedDisk,
 };
 use atoll_reconciler::CheckpointTaken;
 use atoll_runtime::Incarnation;
@@ -28,6 +28,18 @@ impl Captures {
         let saved = self.local_saved_disk(image, Some(mark), taken_at_ms);
         let sandbox_id = incarnation.sandbox_id;
         let is_for_diff = self.diff_marks.take_request(sandbox_id);
+        let is_for_reply = self.diff_marks.for_reply.lock().remove(&sandbox_id);
+        if is_for_reply {
+            match self.advance_restore_point(incarnation, saved).await {
+                Ok(true) if self.record(incarnation).is_some_and(|record| record.history_length() > 0) => {
+                    self.diff_marks.withhold(sandbox_id);
+                    self.diff_marks.deferred.lock().insert(sandbox_id);
+                }
+                Ok(_) => {}
+                Err(error) => log_undelivered(sandbox_id, &error),
+            }
+            return;
+        }
         let was_withheld = self.diff_marks.take_withheld(sandbox_id);
         let is_due = || self.record(incarnation).is_some_and(|record| record.is_history_due(now_ms()));
         // Without the diff, a periodic restore point would have added these files to the history by now.
@@ -89,6 +101,21 @@ impl Captures {
         supersede(&self.store, old.filter(|_| is_recorded && is_new));
         self.report(incarnation, outcome).await?;
         Ok(is_recorded && is_new)
+    }
+
+    pub(in crate::owner) async fn keep_deferred(&self) {
+        let deferred = std::mem::take(&mut *self.diff_marks.deferred.lock());
+        for sandbox_id in deferred {
+            let read =
+                |record: &SandboxRecord| (record.placement.generation, record.is_history_spaced(now_ms()));
+            match self.region.read(|state| state.sandboxes.get(&sandbox_id).map(read)) {
+                Some((generation, true)) if self.diff_marks.take_withheld(sandbox_id) => {
+                    self.keep_in_history(Incarnation { sandbox_id, generation }).await;
+                }
+                Some((_, false)) => drop(self.diff_marks.deferred.lock().insert(sandbox_id)),
+                _ => {}
+            }
+        }
     }
 
     /// Retains the restore point as a checkpoint if the sandbox has an automatic history.

@@ -224,8 +224,13 @@ mod tests {
 
         let (on_node_loss, on_partition) =
             (durability::OnNodeLoss::Keep, durability::OnPartition::KeepRunning);
-        let expected =
-            durability::Durability { on_node_loss, on_partition, checkpoint_interval_s: 0, copies: 2 };
+        let expected = durability::Durability {
+            on_node_loss,
+            on_partition,
+            checkpoint_interval_s: 0,
+            copies: 2,
+            saves_before_reply: true,
+        };
         assert_eq!(LabelSettings::parse(&labels).map(|settings| settings.durability), Ok(expected));
     }
 

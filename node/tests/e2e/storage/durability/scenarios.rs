@@ -9,7 +9,7 @@ use sha2::{Digest, Sha256};
 use super::cluster::{Cluster, TIMEOUT};
 
 /// Creates a path that is too long for a checkpoint.
-const MAKE_LONG_PATH: &str =
+pub(super) const MAKE_LONG_PATH: &str =
     r#"python3 -c 'import os; [(os.mkdir("x" * 200), os.chdir("x" * 200)) for _ in range(21)]'"#;
 
 /// Sums a metric over the running nodes that `atoll dev` started.
