@@ -223,7 +223,7 @@ impl<'a> Database<'a> {
 }
 
 fn interval_label(interval_s: u32) -> Value {
-    json!({ "atoll/checkpoint-interval": interval_s.to_string() })
+    json!({ "atoll/checkpoint-interval": interval_s.to_string(), "atoll/save-before-reply": "false" })
 }
 
 /// Flushes the page cache, and returns how much has been written to the host's disks since it booted.
