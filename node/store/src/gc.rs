@@ -26,6 +26,11 @@ const GC_INTERVAL: Duration = Duration::from_secs(600);
 const EARLY_GC_INTERVAL: Duration = Duration::from_secs(20);
 /// Each collection scans the whole store, so the next early one waits this multiple of its duration.
 const COOLDOWN_FACTOR: u32 = 100;
+/// This many newly superseded restore points trigger an early collection. A busy sandbox makes several per second,
+/// which could fill the disk within one [`GC_INTERVAL`].
+const SUPERSEDED_MAX: usize = 100;
+/// [`COOLDOWN_FACTOR`] after such a collection.
+const BUSY_COOLDOWN_FACTOR: u32 = 10;
 /// Number of collections between name record syncs with the other nodes.
 const ROUNDS_PER_RECONCILE: u32 = 6;
 
@@ -67,13 +72,16 @@ impl GarbageCollector {
     }
 
     async fn collect_early_until(&mut self, tick: &mut Interval) {
-        let mut cooldown = EARLY_GC_INTERVAL;
+        let (mut cooldown, mut superseded) = (EARLY_GC_INTERVAL, self.store.superseded_count());
         while tokio::time::timeout(cooldown, tick.tick()).await.is_err() {
             let started = Instant::now();
-            if self.store.unnamed_repositories().iter().any(|it| is_abandoned(&self.region, it)) {
+            let is_busy = self.store.superseded_count() >= superseded + SUPERSEDED_MAX;
+            if is_busy || self.store.unnamed_repositories().iter().any(|it| is_abandoned(&self.region, it)) {
                 self.collect().await;
+                superseded = self.store.superseded_count();
             }
-            cooldown = EARLY_GC_INTERVAL.max(started.elapsed() * COOLDOWN_FACTOR);
+            let factor = if is_busy { BUSY_COOLDOWN_FACTOR } else { COOLDOWN_FACTOR };
+            cooldown = EARLY_GC_INTERVAL.max(started.elapsed() * factor);
             self.discard_layers().await;
         }
     }

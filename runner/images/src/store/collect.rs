@@ -117,6 +117,11 @@ impl Store {
         }
     }
 
+    /// Returns the number of superseded images that are still stored.
+    pub fn superseded_count(&self) -> usize {
+        self.unnamed().superseded().len()
+    }
+
     /// Ends the grace period of a manifest and its blobs, so the next collection removes them unless
     /// something else references them.
     pub fn retire(&self, manifest: Digest) {
