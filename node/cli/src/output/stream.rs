@@ -10,11 +10,9 @@ use super::{SGR_RESET, escape_except_colours};
 const MAX_SGR_BYTES: usize = 64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Filter {
+enum Filter {
     None,
-    /// Replaces invalid UTF-8.
-    Text,
-    /// Also escapes control sequences other than colours.
+    /// Replaces invalid UTF-8, and escapes control sequences other than colours.
     Terminal,
 }
 
@@ -26,8 +24,8 @@ pub struct OutputStream {
 }
 
 impl OutputStream {
-    pub fn stdout(when_piped: Filter) -> OutputStream {
-        let filter = if io::stdout().is_terminal() { Filter::Terminal } else { when_piped };
+    pub fn stdout() -> OutputStream {
+        let filter = if io::stdout().is_terminal() { Filter::Terminal } else { Filter::None };
         OutputStream::new(Box::new(tokio::io::stdout()), filter)
     }
 
@@ -44,7 +42,6 @@ impl OutputStream {
         self.pending.extend_from_slice(bytes);
         let withheld = match self.filter {
             Filter::None => 0,
-            Filter::Text => partial_char_len(&self.pending),
             Filter::Terminal => partial_char_len(&self.pending).max(partial_sgr_len(&self.pending)),
         };
         self.flush(self.pending.len() - withheld).await
@@ -66,7 +63,6 @@ impl OutputStream {
         let bytes = std::mem::replace(&mut self.pending, withheld);
         let filtered = match self.filter {
             Filter::None => bytes,
-            Filter::Text => String::from_utf8_lossy(&bytes).into_owned().into_bytes(),
             Filter::Terminal => {
                 let (text, is_coloured) = escape_except_colours(&String::from_utf8_lossy(&bytes));
                 self.needs_reset |= is_coloured;
@@ -103,11 +99,7 @@ mod tests {
         let input = b"\x1b[1;31m\xe2\x98\xba \xff\x1b[2J\xc2\x9b\x1b]0;title\x07\xe2\x98";
         let text = String::from_utf8_lossy(input);
         let escaped = sanitize_keeping_colours(&text);
-        for (filter, expected) in [
-            (Filter::None, &input[..]),
-            (Filter::Text, text.as_bytes()),
-            (Filter::Terminal, escaped.as_bytes()),
-        ] {
+        for (filter, expected) in [(Filter::None, &input[..]), (Filter::Terminal, escaped.as_bytes())] {
             for size in 1..=input.len() {
                 let (writer, mut reader) = tokio::io::duplex(1024);
                 let mut stream = OutputStream::new(Box::new(writer), filter);

@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use super::remote_command::RemoteCommand;
 use crate::client::responses::{Execution, Identified};
 use crate::client::{Client, MAX_ATTEMPTS, error_status, parse};
-use crate::output::stream::{Filter, OutputStream};
+use crate::output::stream::OutputStream;
 use crate::terminal;
 
 /// A command may run for any length of time.
@@ -41,10 +41,10 @@ const CONNECTION_LOST: &str = "lost the connection to the sandbox before the com
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Streams {
-    /// The behaviour that existing scripts rely on: all output is text on stdout, and the command runs to
+    /// The behaviour that existing scripts rely on: all output is on stdout, and the command runs to
     /// completion even if stdout is closed.
     Merged,
-    /// The behaviour of a local process: the streams are separate and binary, and a closed pipe ends the command.
+    /// The behaviour of a local process: the streams are separate, and a closed pipe ends the command.
     Separate,
 }
 
@@ -283,8 +283,7 @@ struct Printer {
 
 impl Printer {
     fn new(streams: Streams) -> Printer {
-        let filter = if streams == Streams::Merged { Filter::Text } else { Filter::None };
-        Printer { streams, stdout: OutputStream::stdout(filter), stderr: OutputStream::stderr() }
+        Printer { streams, stdout: OutputStream::stdout(), stderr: OutputStream::stderr() }
     }
 
     async fn write(&mut self, channel: &str, bytes: &[u8]) -> Result<()> {

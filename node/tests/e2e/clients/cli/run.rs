@@ -10,7 +10,7 @@ const CTRL_C: &str = "\x03";
 pub fn exec(world: &World) {
     let (user, sandbox) = (User::logged_in(world), world.create(EU[0]));
     let command = r"echo out; printf 'err\377' >&2";
-    assert_eq!(user.run_ok(&["sandbox", "exec", &sandbox.id, command]), "out\nerr\u{fffd}");
+    assert_eq!(user.run(&["sandbox", "exec", &sandbox.id, command], "").stdout, b"out\nerr\xff");
     let separate = user.run(&["sandbox", "exec", "--separate-stderr", &sandbox.id, command], "");
     assert_eq!((separate.stdout, separate.stderr), (b"out\n".to_vec(), b"err\xff".to_vec()));
 
