@@ -28,6 +28,8 @@ pub struct Branches {
 pub struct BranchRequest {
     path: String,
     name: Branch,
+    /// Only for a deletion in API v2.
+    force: Option<bool>,
 }
 
 #[derive(Deserialize)]
@@ -70,7 +72,14 @@ pub async fn create(
     state.operations.run(Kind::Local, work).await
 }
 
-/// Deletes a branch even if it is unmerged, because the API has no force option.
+/// Deletes a branch even if it is unmerged, because API v1 has no force option.
+pub async fn force_delete(
+    state: State<Arc<GitState>>,
+    JsonBody(request): JsonBody<BranchRequest>,
+) -> Result<StatusCode, ApiError> {
+    delete(state, JsonBody(BranchRequest { force: Some(true), ..request })).await
+}
+
 pub async fn delete(
     State(state): State<Arc<GitState>>,
     JsonBody(request): JsonBody<BranchRequest>,
@@ -78,7 +87,8 @@ pub async fn delete(
     let sandbox = state.sandbox.clone();
     let work = async move {
         let git = Git::open(&sandbox, &request.path, Kind::Local).await?;
-        git.run(Call::new(["branch", "--delete", "--force", "--", request.name.as_str()])).await?;
+        let force = if request.force == Some(true) { "--force" } else { "--no-force" };
+        git.run(Call::new(["branch", "--delete", force, "--", request.name.as_str()])).await?;
         Ok(StatusCode::NO_CONTENT)
     };
     state.operations.run(Kind::Local, work).await

@@ -82,6 +82,8 @@ const RULES: &[Rule] = &[
         ],
     )
     .with_hint("Commit, stash or discard these changes first"),
+    rule(ApiError::conflict, &["is not fully merged"])
+        .with_hint("Merge the branch, or set force to delete its commits"),
     rule(ApiError::git_branch_exists, &["a branch named"]),
     rule(
         ApiError::conflict,

@@ -103,7 +103,7 @@ fn git(states: &States) -> Router {
         .route("/git/history", get(git::history))
         .route(
             "/git/branches",
-            get(git::branches::list).post(git::branches::create).delete(git::branches::delete),
+            get(git::branches::list).post(git::branches::create).delete(git::branches::force_delete),
         )
         .route("/git/checkout", post(git::branches::checkout))
         .route("/git/remotes", get(git::remotes::list).post(git::remotes::add))

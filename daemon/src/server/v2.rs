@@ -18,6 +18,7 @@ use crate::desktop::routes::accessibility;
 use crate::exec::interpreter;
 use crate::exec::jobs::{follow, routes as jobs};
 use crate::files::routes as files;
+use crate::git::branches;
 use crate::http::errors::{ApiError, JsonBody, unknown_method};
 use crate::metrics::{self, Sampler};
 use crate::sandbox::Sandbox;
@@ -53,6 +54,10 @@ pub fn router(states: &States) -> Router {
         .route("/files/search", get(files::search_with_skipped))
         .route("/files/bulk-upload", post(files::bulk_upload_partial))
         .route("/files/watch", get(crate::files::watch::watch))
+        .route(
+            "/git/branches",
+            get(branches::list).post(branches::create).delete(branches::delete).with_state(states.git()),
+        )
         .route("/env", post(update_env))
         .route("/system/metrics", get(show_metrics).with_state(states.features.metrics.clone()))
         .route("/docker/status", get(crate::docker::status::show).with_state(states.docker()))

@@ -157,6 +157,27 @@ async fn commit_sets_the_author_and_validates_input() {
 
 #[tokio::test]
 #[ignore = "needs root"]
+async fn v2_deletes_an_unmerged_branch_only_with_force() {
+    let world = world().await;
+    let server = GitServer::with_repository("x").await;
+    clone(&world, &server.url("public", "x"), json!({})).await.expect(200);
+    sh(&world, "git branch merged && git checkout -q -b work && echo o >o").await;
+    commit_all(&world, "unmerged").await;
+    sh(&world, "git checkout -q main").await;
+    let delete = async |body: serde_json::Value| {
+        world.call(Method::DELETE, "/v2/git/branches", Body::from(body.to_string()), &[]).await
+    };
+
+    delete(json!({ "path": "r", "name": "work" })).await.expect(409);
+    delete(json!({ "path": "r", "name": "work", "force": false })).await.expect(409);
+    delete(json!({ "path": "r", "name": "merged" })).await.expect(204);
+    delete(json!({ "path": "r", "name": "work", "force": true })).await.expect(204);
+
+    assert_eq!(world.get("/v2/git/branches?path=r").await.expect(200).json()["branches"], json!(["main"]));
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
 async fn branches_are_created_checked_out_and_deleted() {
     let world = world().await;
     let server = GitServer::with_repository("x").await;
