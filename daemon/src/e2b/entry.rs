@@ -26,6 +26,8 @@ pub struct Entry {
     modified_time: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     symlink_target: Option<String>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    is_symlink: bool,
     #[serde(skip_serializing_if = "CustomMetadata::is_empty")]
     metadata: CustomMetadata,
 }
@@ -54,6 +56,7 @@ impl Entry {
             group: info.group,
             modified_time: info.modified_at,
             symlink_target: target.map(|target| target.to_string_lossy().into_owned()),
+            is_symlink: link.is_some(),
             metadata: CustomMetadata::read(path),
         }
     }

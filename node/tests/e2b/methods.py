@@ -202,7 +202,8 @@ class Methods(unittest.IsolatedAsyncioTestCase):
         self.assertFalse(await pty.kill(terminal.pid))
 
     async def test_files(self):
-        files, events, content = (await self.create()).files, [], os.urandom(300_000)
+        sandbox = await self.create()
+        files, events, content = sandbox.files, [], os.urandom(300_000)
         self.assertEqual([await files.make_dir("d"), await files.make_dir("d")], [True, False])
         watcher = await (files.watch_dir("d", events.append) if IS_ASYNC else files.watch_dir("d"))
         await files.write("d/a", content)
@@ -213,6 +214,8 @@ class Methods(unittest.IsolatedAsyncioTestCase):
         self.assertEqual([entry.name for entry in await files.list("d")], ["b", "z"])
         self.assertEqual(await files.read("d/z", format="bytes"), content)
         self.assertEqual((await files.get_info("/app/c")).owner, "user")
+        await sandbox.commands.run("ln -s /tmp /tmp/link")
+        self.assertEqual((await files.get_info("/tmp/link")).type.value, "symlink")
         await files.remove("d")
         self.assertFalse(await files.exists("d"))
 
