@@ -464,16 +464,19 @@ pub enum ClusterCommand {
     UpgradeHold(ApiArgs),
     /// Enable new features. Nodes cannot be downgraded afterwards.
     UpgradeFinish(ApiArgs),
-    /// Save the cluster's state to an encrypted file.
+    /// Save the cluster's state and disks to an encrypted file.
     Backup {
         /// The file to write.
         file: PathBuf,
         /// A file that contains the passphrase.
         #[arg(long, value_name = "FILE")]
         passphrase_file: PathBuf,
-        /// Include disks, checkpoints and snapshot images. Without them, a restore has no sandboxes.
+        /// Include disks, checkpoints and snapshot images. This is the default.
         #[arg(long)]
         disks: bool,
+        /// Omit disks, checkpoints and snapshot images. A restore then has no sandboxes.
+        #[arg(long, conflicts_with = "disks")]
+        no_disks: bool,
         /// Show what the backup would contain without writing it.
         #[arg(long)]
         dry_run: bool,

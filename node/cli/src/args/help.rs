@@ -86,7 +86,7 @@ const EXAMPLES: &[&str] = &[
     "atoll cluster check --node n2 --output json",
     "atoll support-bundle --hours 2 bundle.tar.gz",
     "atoll cluster domain enable sandboxes.example.org --email admin@example.org",
-    "atoll cluster backup cluster.backup --passphrase-file passphrase.txt --disks",
+    "atoll cluster backup cluster.backup --passphrase-file passphrase.txt",
     "atoll cluster backup-schedule set /var/backups/atoll --passphrase-file passphrase.txt",
     "atoll node drain n2 --dry-run",
     "atoll api sandbox --paginate -f states=started",

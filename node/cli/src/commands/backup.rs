@@ -37,8 +37,7 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_secs(4);
 /// Each tag is on this many nodes, so fewer unreachable nodes hide no replicated tag.
 const TAG_REPLICAS: usize = 2;
 
-const NO_DISKS: &str =
-    "warning: a backup without disks restores no sandboxes or volumes; add --disks to include them";
+const NO_DISKS: &str = "warning: a backup without disks restores no sandboxes or volumes";
 
 pub async fn dry_run(with_disks: bool, api: &ApiArgs) -> Result<()> {
     let backup = read_state(&Client::without_timeout(api)?, STATE_PATH).await?.backup;
@@ -74,8 +73,7 @@ pub async fn run(file: &Path, passphrase_file: &Path, with_disks: bool, api: &Ap
     if (!with_disks || lacks_images)
         && let Some(preserved) = preserve_disks(&destination, &passphrase)?
     {
-        let problem =
-            if with_disks { "lacks some disks" } else { "has no disks (use --disks to include them)" };
+        let problem = if with_disks { "lacks some disks" } else { "has no disks" };
         eprintln!(
             "warning: the new backup {problem}, so the previous file is kept as {}",
             preserved.display()

@@ -44,9 +44,11 @@ pub(super) async fn run_cluster(command: ClusterCommand) -> Result<ExitCode> {
         ClusterCommand::UpgradeHold(api) => cluster::nodes::hold(&api, true).await?,
         ClusterCommand::UpgradeFinish(api) => cluster::nodes::hold(&api, false).await?,
         ClusterCommand::BackupSchedule(command) => backup::schedule::run(command).await?,
-        ClusterCommand::Backup { disks, dry_run: true, api, .. } => backup::dry_run(disks, &api).await?,
-        ClusterCommand::Backup { file, passphrase_file, disks, api, .. } => {
-            backup::run(&file, &passphrase_file, disks, &api).await?;
+        ClusterCommand::Backup { no_disks, dry_run: true, api, .. } => {
+            backup::dry_run(!no_disks, &api).await?
+        }
+        ClusterCommand::Backup { file, passphrase_file, no_disks, api, .. } => {
+            backup::run(&file, &passphrase_file, !no_disks, &api).await?;
         }
         ClusterCommand::Init(_) | ClusterCommand::Restore(_) | ClusterCommand::Recover { .. } => {
             unreachable!("main runs these commands")

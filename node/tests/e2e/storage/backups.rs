@@ -71,7 +71,7 @@ impl BackupFile {
         let dev = &cluster.world.cluster;
         let mut command = Command::new(ATOLL);
         command
-            .args(["cluster", "backup", &self.path, "--passphrase-file", &self.passphrase, "--disks"])
+            .args(["cluster", "backup", &self.path, "--passphrase-file", &self.passphrase])
             .env("DAYTONA_API_URL", dev.api(node))
             .env("DAYTONA_API_KEY", &dev.ready.api_key);
         command
@@ -174,8 +174,15 @@ fn latest_writes() {
     cluster.act(&id, "backup");
     cluster.exec(&id, "printf new | tee file > /data/file");
 
-    let (_, warning) =
-        cluster.atoll(&["cluster", "backup", &file.path, "--passphrase-file", &file.passphrase, "--dry-run"]);
+    let (_, warning) = cluster.atoll(&[
+        "cluster",
+        "backup",
+        &file.path,
+        "--passphrase-file",
+        &file.passphrase,
+        "--dry-run",
+        "--no-disks",
+    ]);
     assert!(warning.contains("restores no sandboxes"), "{warning}");
 
     // This node is in the other region.
