@@ -43,6 +43,7 @@ async fn list(
     loop {
         list.limit = PAGE_SIZE_MAX.min(limit - items.len() as u32);
         let page = requester.perform(ops::List(list.clone())).await?;
+        queries.check_complete(&page.unreachable_regions)?;
         items.extend(page.items.iter().filter(is_match).map(present::detail));
         list.cursor = page.next_cursor;
         // Half a page is enough, because filling the remainder takes ever smaller reads.

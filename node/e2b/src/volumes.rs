@@ -5,7 +5,7 @@ use atoll_api_rest::SandboxVolume;
 use atoll_ops::volume_names::volume_name;
 use atoll_ops::{AnyVolume, MountSpec, SandboxReference, regional as ops};
 use atoll_rest::adapter::validate::{self, MountFields};
-use atoll_rest::adapter::{ApiError, Body, PathParams, Requester};
+use atoll_rest::adapter::{ApiError, Body, PathParams, QueryParams, Requester};
 use axum::Json;
 use http::{Method, StatusCode, Uri};
 use serde::Deserialize;
@@ -28,8 +28,10 @@ pub(crate) async fn create(
     Ok((StatusCode::CREATED, Json(present(&AnyVolume::Disk(requester.perform(create).await?)))))
 }
 
-pub(crate) async fn list(requester: Requester) -> Result<Json<Vec<Value>>, ApiError> {
-    Ok(Json(requester.perform(ops::ListVolumes {}).await?.volumes.iter().map(present).collect()))
+pub(crate) async fn list(requester: Requester, queries: QueryParams) -> Result<Json<Vec<Value>>, ApiError> {
+    let listed = requester.perform(ops::ListVolumes {}).await?;
+    queries.check_complete(&listed.unreachable_regions)?;
+    Ok(Json(listed.volumes.iter().map(present).collect()))
 }
 
 pub(crate) async fn read(requester: Requester, path: PathParams) -> Result<Json<Value>, ApiError> {

@@ -14,7 +14,8 @@ impl Client {
     /// Fetches a list, and the names of the regions that are missing from it.
     pub async fn get_list(&self, path: &str) -> Result<(Value, BTreeSet<String>)> {
         let url = self.url(path);
-        let response = self.send_checked(self.request(Method::GET, &url), &url).await?;
+        let request = self.request(Method::GET, &url).query(&[("partial", true)]);
+        let response = self.send_checked(request, &url).await?;
         let header = response.headers().get(UNREACHABLE_REGIONS_HEADER).and_then(|value| value.to_str().ok());
         let regions = header.unwrap_or_default().split_terminator(',').map(str::to_owned).collect();
         let bytes = response.bytes().await.context("read the response")?;

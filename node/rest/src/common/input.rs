@@ -6,10 +6,11 @@ use std::ops::RangeInclusive;
 use std::str::FromStr;
 use std::time::Duration;
 
+use atoll_api::ids::RegionName;
 use atoll_api::restrictions::{is_restriction, is_same_field};
 use atoll_api_rest::Timestamp;
 use atoll_common::body_limit::is_too_long;
-use atoll_ops::SandboxReference;
+use atoll_ops::{OpError, SandboxReference};
 use axum::Json;
 use axum::extract::{FromRequest, FromRequestParts, Query, RawPathParams, Request};
 use bytes::Bytes;
@@ -86,6 +87,17 @@ impl FromRequestParts<RestState> for QueryParams {
 }
 
 impl QueryParams {
+    /// Fails if a list lacks regions, unless the request accepts that. Otherwise, a client would conclude that their
+    /// objects are gone.
+    pub fn check_complete(&self, unreachable: &[RegionName]) -> Result<(), ApiError> {
+        let accepts_partial = self.flag("partial")? == Some(true);
+        let Some(region) = unreachable.first().filter(|_| !accepts_partial) else { return Ok(()) };
+        let message = format!(
+            "the list is incomplete, because region {region} is unreachable; try again later, or add partial=true"
+        );
+        Err(OpError::unavailable(message, 5).into())
+    }
+
     /// Returns the parameter's last value. An empty value counts as absent.
     pub fn text(&self, name: &str) -> Result<Option<&str>, ApiError> {
         let misspelled = self.0.iter().find(|(key, _)| key != name && is_same_field(key, name));

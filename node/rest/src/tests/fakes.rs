@@ -187,7 +187,7 @@ pub fn healthy_sandboxes(op: &RegionOp) -> Result<OpResponse, OpError> {
             ListOp::List(_) => Ok(OpResponse::Page(SandboxPage {
                 items: vec![view()],
                 next_cursor: None,
-                unreachable_regions: vec!["us".parse().unwrap(), "ap".parse().unwrap()],
+                unreachable_regions: Vec::new(),
                 total: None,
             })),
             ListOp::Order(_) | ListOp::Listed(_) | ListOp::KeptOrder(_) => {
@@ -200,7 +200,7 @@ pub fn healthy_sandboxes(op: &RegionOp) -> Result<OpResponse, OpError> {
             VolumeOp::CreateBucket(_) => Ok(OpResponse::AnyVolume(Box::new(bucket()))),
             VolumeOp::ListVolumes(_) => Ok(OpResponse::VolumeList(VolumeList {
                 volumes: vec![AnyVolume::Disk(volume()), bucket()],
-                unreachable_regions: vec!["us".parse().unwrap(), "ap".parse().unwrap()],
+                unreachable_regions: Vec::new(),
             })),
             VolumeOp::UsersOfBucket(_) | VolumeOp::VolumesOfRegion(_) => {
                 Err(OpError::Internal("no handler calls this operation".into()))

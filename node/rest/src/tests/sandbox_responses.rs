@@ -202,19 +202,32 @@ fn only_first_start_is_reported_as_creating() {
 }
 
 #[tokio::test]
-async fn volume_and_v2_lists_report_unreachable_regions() {
+async fn a_list_that_lacks_a_region_fails_unless_it_may_be_partial() {
     let api = TestApi::new();
-    for path in ["volumes", "v2/volumes", "v2/volumes/search", "v2/sandboxes", "v2/sandboxes/search"] {
-        let response = api.request("GET", &format!("/api/{path}"), Value::Null).await;
-        assert_eq!(response.headers["x-atoll-unreachable-regions"], "us,ap", "{path}");
+    *api.control.script.lock() = Box::new(|op| {
+        let mut response = super::fakes::healthy(op)?;
+        let regions = vec!["us".parse().unwrap(), "ap".parse().unwrap()];
+        match &mut response {
+            atoll_ops::OpResponse::Page(page) => page.unreachable_regions = regions,
+            atoll_ops::OpResponse::VolumeList(list) => list.unreachable_regions = regions,
+            _ => {}
+        }
+        Ok(response)
+    });
+    let v2 = ["v2/volumes", "v2/volumes/search", "v2/sandboxes", "v2/sandboxes/search"];
+    for path in ["sandbox", "sandbox/paginated", "volumes"].into_iter().chain(v2) {
+        let failed = api.request("GET", &format!("/api/{path}"), Value::Null).await;
+        assert_eq!(failed.status, 503, "{path}");
+        assert!(failed.body.to_string().contains("region us is unreachable"), "{path}");
+        let partial = api.request("GET", &format!("/api/{path}?partial=true"), Value::Null).await;
+        assert_eq!(partial.headers["x-atoll-unreachable-regions"], "us,ap", "{path}");
     }
 }
 
 #[tokio::test]
-async fn list_reports_unreachable_regions() {
+async fn list_omits_variables() {
     let response = TestApi::new().request("GET", "/api/sandbox", Value::Null).await;
 
-    assert_eq!(response.headers["x-atoll-unreachable-regions"], "us,ap");
     assert_eq!(response.body["nextCursor"], Value::Null);
     assert!(response.body["items"][0].get("env").is_none());
 }

@@ -9,16 +9,18 @@ use http::StatusCode;
 use super::buckets;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
-use crate::common::input::{Body, PathParams};
+use crate::common::input::{Body, PathParams, QueryParams};
 use crate::common::present;
 use crate::common::validate::{self, DISK_GIB_MAX, non_empty, resource, sandbox_name};
 
 #[utoipa::path(
     get, path = "/volumes", operation_id = "listVolumes", tag = "volumes", security(("bearer" = [])),
+    params(("partial" = Option<bool>, Query, description = "omit unreachable regions instead of failing")),
     responses((status = 200, body = [VolumeDto]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn list(requester: Requester) -> Result<Response, ApiError> {
+pub(crate) async fn list(requester: Requester, queries: QueryParams) -> Result<Response, ApiError> {
     let listed = requester.perform(ops::ListVolumes {}).await?;
+    queries.check_complete(&listed.unreachable_regions)?;
     let volumes: Vec<VolumeDto> = listed.volumes.into_iter().map(present::any_volume).collect();
     Ok(present::with_unreachable_regions(Json(volumes).into_response(), &listed.unreachable_regions))
 }

@@ -58,6 +58,7 @@ pub(crate) async fn search(
         list.sort = Sort { by: SortBy::Name, direction: Direction::Ascending };
     }
     let mut page = requester.perform(ops::List(list)).await?;
+    queries.check_complete(&page.unreachable_regions)?;
     if let Some(name) = &name {
         page.items.retain(|view| view.record.name == *name);
         page.next_cursor = None;

@@ -87,6 +87,7 @@ pub(crate) async fn search(requester: Requester, queries: QueryParams) -> Result
         (queries.text("q")?.unwrap_or_default(), queries.text("name_prefix")?.unwrap_or_default());
     let name = queries.text("name")?;
     let listed = requester.perform(ops::ListVolumes {}).await?;
+    queries.check_complete(&listed.unreachable_regions)?;
     let mut all: Vec<Volume> = listed.volumes.into_iter().map(to_dto).collect();
     all.retain(|volume| {
         volume.name.contains(substring)

@@ -45,7 +45,7 @@ fn reads_without_quorum() {
     let stopped = [REGIONS[first], REGIONS[second]].join(",");
     // The survivor now knows that it is cut off.
     get("/snapshots", 0);
-    assert_eq!(get("/volumes", 0).headers["x-atoll-unreachable-regions"], stopped);
+    assert_eq!(get("/volumes?partial=true", 0).headers["x-atoll-unreachable-regions"], stopped);
 }
 
 /// Returns the node indices of the cluster group's voters, in ascending order.

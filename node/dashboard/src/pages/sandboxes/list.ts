@@ -36,6 +36,7 @@ export async function fetchSandboxPage(filter: Filter, cursor: string | undefine
     ...SORT_ORDERS[filter.order],
     limit,
     cursor,
+    partial: true,
     name: filter.name || undefined,
     labels: label ? JSON.stringify({ [label]: value.join('=') }) : undefined,
     states: filter.states.length ? filter.states : undefined,

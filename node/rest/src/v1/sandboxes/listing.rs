@@ -19,8 +19,8 @@ const RESOURCE_MAX: i64 = 1 << 32;
 
 /// Lists the organization's sandboxes in every region.
 ///
-/// A sandbox that exists throughout is on exactly one page, even if it changes between requests. The header
-/// `X-Atoll-Unreachable-Regions` lists the regions that are missing.
+/// A sandbox that exists throughout is on exactly one page, even if it changes between requests. With `partial`, the
+/// header `X-Atoll-Unreachable-Regions` lists the regions that are missing.
 #[utoipa::path(
     get, path = "/sandbox", operation_id = "listSandboxes", tag = "sandbox", security(("bearer" = [])),
     params(
@@ -47,12 +47,14 @@ const RESOURCE_MAX: i64 = 1 << 32;
         ("autoDestroyAtAfter" = Option<String>, Query), ("autoDestroyAtBefore" = Option<String>, Query),
         ("sort" = Option<String>, Query, description = "name, cpu, memoryGib, diskGib, lastActivityAt or createdAt; default: createdAt"),
         ("order" = Option<String>, Query, description = "asc or desc; default: desc"),
+        ("partial" = Option<bool>, Query, description = "omit unreachable regions instead of failing"),
     ),
     responses((status = 200, body = ListSandboxesResponse), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn list(requester: Requester, queries: QueryParams) -> Result<Response, ApiError> {
     let request = parse_query(&queries, Pagination::Cursor)?;
     let page = requester.perform(ops::List(request)).await?;
+    queries.check_complete(&page.unreachable_regions)?;
     let items = page.items.into_iter().map(|view| present::sandbox(view, &requester).into()).collect();
     let response = Json(ListSandboxesResponse { items, next_cursor: page.next_cursor }).into_response();
     Ok(present::with_unreachable_regions(response, &page.unreachable_regions))
@@ -79,6 +81,7 @@ pub(crate) async fn list(requester: Requester, queries: QueryParams) -> Result<R
         ("lastEventAfter" = Option<String>, Query), ("lastEventBefore" = Option<String>, Query),
         ("sort" = Option<String>, Query, description = "id, name, state, snapshot, region, updatedAt, createdAt or lastActivityAt; default: createdAt"),
         ("order" = Option<String>, Query, description = "asc or desc; default: desc"),
+        ("partial" = Option<bool>, Query, description = "omit unreachable regions instead of failing"),
     ),
     responses((status = 200, body = PaginatedSandboxes), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
@@ -86,6 +89,7 @@ pub(crate) async fn list_numbered(requester: Requester, queries: QueryParams) ->
     let request = parse_query(&queries, Pagination::Number)?;
     let (number, limit) = (u64::from(request.page.unwrap_or(1)), u64::from(request.limit));
     let page = requester.perform(ops::List(request)).await?;
+    queries.check_complete(&page.unreachable_regions)?;
     let total = page.total.unwrap_or(page.items.len() as u64);
     let items = page.items.into_iter().map(|view| present::sandbox(view, &requester)).collect();
     let body = PaginatedSandboxes { items, total, page: number, total_pages: total.div_ceil(limit) };
