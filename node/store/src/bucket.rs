@@ -101,6 +101,8 @@ pub struct Bucket(Arc<Inner>);
 #[derive(Debug)]
 struct Inner {
     service: AmazonS3,
+    /// The configuration of `service`.
+    builder: AmazonS3Builder,
     root: Path,
     /// When the last request failed, if the bucket is unreachable or denies access.
     failed_at: Mutex<Option<Instant>>,
@@ -154,9 +156,14 @@ impl Bucket {
             None => builder,
         };
         let parts = config.prefix.split('/').chain(dir.split('/')).filter(|part| !part.is_empty());
+        Bucket::build(builder, parts.collect())
+    }
+
+    fn build(builder: AmazonS3Builder, root: Path) -> Result<Bucket> {
         Ok(Bucket(Arc::new(Inner {
-            service: builder.build().context("set up the client of the bucket")?,
-            root: parts.collect(),
+            service: builder.clone().build().context("set up the client of the bucket")?,
+            builder,
+            root,
             failed_at: Mutex::default(),
             upload_locks: Default::default(),
         })))

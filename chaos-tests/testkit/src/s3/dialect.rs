@@ -2,7 +2,7 @@
 
 use hyper::body::Incoming;
 use hyper::header::ACCEPT_ENCODING;
-use hyper::{Request, Response, StatusCode};
+use hyper::{Method, Request, Response, StatusCode};
 use s3s::service::SharedS3Service;
 use s3s::{Body, S3Result};
 
@@ -17,6 +17,14 @@ pub enum Dialect {
     Google,
     /// Rejects `DeleteObjects`.
     Alibaba,
+    /// Rejects uploads without a checksum, as a bucket with a default retention period does.
+    ObjectLock,
+}
+
+fn bad_request(fields: &str) -> Response<Body> {
+    let mut response = Response::new(Body::from(format!("<Error>{fields}</Error>")));
+    *response.status_mut() = StatusCode::BAD_REQUEST;
+    response
 }
 
 impl Dialect {
@@ -30,10 +38,12 @@ impl Dialect {
         if parameters
             .any(|name| matches!((self, name), (Dialect::Google, "x-id") | (Dialect::Alibaba, "delete")))
         {
-            let mut response =
-                Response::new(Body::from("<Error><Code>InvalidArgument</Code></Error>".to_owned()));
-            *response.status_mut() = StatusCode::BAD_REQUEST;
-            return Ok(response);
+            return Ok(bad_request("<Code>InvalidArgument</Code>"));
+        }
+        let has_checksum = request.headers().keys().any(|name| name.as_str().starts_with("x-amz-checksum-"));
+        if self == Dialect::ObjectLock && request.method() == Method::PUT && !has_checksum {
+            let message = "Content-MD5 OR x-amz-checksum- HTTP header is required";
+            return Ok(bad_request(&format!("<Code>InvalidRequest</Code><Message>{message}</Message>")));
         }
         if self == Dialect::Google
             && let Some(encoding) = request.headers_mut().get_mut(ACCEPT_ENCODING)

@@ -178,6 +178,64 @@ async fn corrupt_blob_is_rejected() {
     );
 }
 
+fn file_with(content: &[u8]) -> File {
+    let mut file = tempfile::tempfile().unwrap();
+    std::io::Write::write_all(&mut file, content).unwrap();
+    file
+}
+
+/// Collects a download, and takes the server down for two seconds after the first bytes.
+struct Outage {
+    content: Vec<u8>,
+    service: Option<S3>,
+    recovery: Option<std::thread::JoinHandle<S3>>,
+}
+
+fn interrupt(mut service: S3) -> std::thread::JoinHandle<S3> {
+    service.stop();
+    std::thread::spawn(move || {
+        std::thread::sleep(Duration::from_secs(2));
+        service.resume().unwrap();
+        service
+    })
+}
+
+impl std::io::Write for Outage {
+    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+        if let Some(service) = self.service.take() {
+            self.recovery = Some(interrupt(service));
+        }
+        self.content.write(bytes)
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        Ok(())
+    }
+}
+
+#[tokio::test]
+async fn a_backup_is_uploaded_and_downloaded_despite_an_outage() {
+    let (Fixture { service, bucket, _dir, .. }, content) = (Fixture::new(), vec![7; PART_BYTES + 5]);
+
+    let recovery = interrupt(service);
+    bucket.upload_file("backup", file_with(&content)).await.unwrap();
+    let mut outage = Outage { content: Vec::new(), service: Some(recovery.join().unwrap()), recovery: None };
+    bucket.download_file("backup", &mut outage).await.unwrap();
+
+    assert!(outage.recovery.unwrap().join().is_ok() && outage.content == content);
+}
+
+#[tokio::test]
+async fn a_bucket_with_object_lock_accepts_a_backup() {
+    let (fixture, dir) = (Fixture::new(), tempfile::tempdir().unwrap());
+    let service = S3::start_as(Dialect::ObjectLock, ([127, 0, 0, 1], 0).into(), dir.path()).unwrap();
+    let config = BucketConfig { endpoint: Some(service.endpoint()), ..fixture.config.clone() };
+
+    Bucket::open(&config, "x").unwrap().upload_file("backup", file_with(b"state")).await.unwrap();
+
+    assert_eq!(std::fs::read(&service.objects("/x/backup")[0]).unwrap(), b"state");
+}
+
 #[tokio::test]
 async fn bulk_delete_can_be_disabled() {
     let (fixture, dir) = (Fixture::new(), tempfile::tempdir().unwrap());
