@@ -489,13 +489,17 @@ fn path(dir: &Path, mark: u64) -> PathBuf {
     dir.join(INDEX_DIR).join(format!("{mark:016x}"))
 }
 
-/// Returns the sectors written to the disk's block device, or `None` if it has no dedicated device.
+/// Returns the sectors written to the disk's block device, or `None` if it has no dedicated device or that
+/// device keeps no statistics.
 fn sectors_written(mount_point: &Path) -> io::Result<Option<u64>> {
     let device = fs::metadata(mount_point)?.dev();
     if device == fs::metadata(mount_point.parent().unwrap_or(mount_point))?.dev() {
         return Ok(None);
     }
     let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
+    if fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/queue/iostats"))?.trim() == "0" {
+        return Ok(None);
+    }
     let stat = fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/stat"))?;
     // Sectors written, as in Documentation/admin-guide/iostats.
     Ok(stat.split_whitespace().nth(6).and_then(|sectors| sectors.parse().ok()))
@@ -503,7 +507,7 @@ fn sectors_written(mount_point: &Path) -> io::Result<Option<u64>> {
 
 /// `None` if the disk has no file system of its own.
 fn used_bytes(mount_point: &Path) -> Option<u64> {
-    sectors_written(mount_point).ok()??;
+    device(mount_point.parent()?).ok()??;
     let stat = rustix::fs::statvfs(mount_point).ok()?;
     Some((stat.f_blocks - stat.f_bfree) * stat.f_frsize)
 }
@@ -575,6 +579,28 @@ mod tests {
             write(name, bytes);
             assert_eq!(estimated_bytes(&overlay, &second), Some(changed_bytes(&overlay, &second)), "{name}");
         }
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn a_device_without_statistics_has_no_write_counter_but_counts_syncs() {
+        let mount = crate::embedded::storage::test_mount::TestMount::format("ext4", 16 << 20);
+        let device = fs::metadata(mount.path()).unwrap().dev();
+        let switch = format!(
+            "/sys/dev/block/{}:{}/queue/iostats",
+            rustix::fs::major(device),
+            rustix::fs::minor(device)
+        );
+        let counter = SyncCounter::open(device).unwrap();
+
+        fs::write(&switch, "0").unwrap();
+        let (sectors, before) = (sectors_written(&mount.path()), counter.read());
+        let synced = fs::File::create(mount.path().join("file")).and_then(|file| file.sync_all());
+        let after = counter.read();
+        fs::write(&switch, "1").unwrap();
+
+        assert!(sectors.unwrap().is_none() && sectors_written(&mount.path()).unwrap().is_some());
+        assert!(synced.is_ok() && before != after);
     }
 
     /// The index is not synced, so a crash can leave any prefix of it, possibly followed by zeros.
