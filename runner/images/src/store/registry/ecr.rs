@@ -26,11 +26,18 @@ pub(super) struct Api {
 impl Api {
     /// Returns `None` unless `host` is a private ECR registry and the credentials are an access key.
     pub(super) fn for_login(host: &str, credentials: &Credentials) -> Option<Api> {
-        let (_account, rest) = host.split_once(".dkr.ecr.")?;
+        let (_account, rest) = host.split_once(".dkr.").or_else(|| host.split_once(".dkr-"))?;
+        let (service, rest) = rest.split_once('.')?;
         let (region, domain) = rest.split_once('.')?;
-        let is_ecr = matches!(domain, "amazonaws.com" | "amazonaws.com.cn")
-            && region.chars().all(|c| c.is_ascii_alphanumeric() || c == '-');
-        let url = format!("https://api.ecr.{region}.{domain}/").parse().ok()?;
+        let api_host = match (service, domain) {
+            ("ecr", "amazonaws.com" | "amazonaws.com.cn") => format!("api.ecr.{region}.{domain}"),
+            ("ecr-fips", "amazonaws.com") => format!("ecr-fips.{region}.{domain}"),
+            // The dual-stack names.
+            ("ecr" | "ecr-fips", "on.aws") => format!("{service}.{region}.api.aws"),
+            _ => return None,
+        };
+        let is_ecr = region.chars().all(|c| c.is_ascii_alphanumeric() || c == '-');
+        let url = format!("https://{api_host}/").parse().ok()?;
         (is_ecr && credentials.username.starts_with(ACCESS_KEY_PREFIX))
             .then(|| Api { url, region: region.to_owned() })
     }
@@ -132,6 +139,13 @@ mod tests {
             url("1.dkr.ecr.cn-north-1.amazonaws.com.cn", key()).unwrap(),
             "https://api.ecr.cn-north-1.amazonaws.com.cn/"
         );
+        for (host, api) in [
+            ("1.dkr.ecr-fips.us-east-1.amazonaws.com", "ecr-fips.us-east-1.amazonaws.com"),
+            ("1.dkr-ecr.us-east-1.on.aws", "ecr.us-east-1.api.aws"),
+            ("1.dkr-ecr-fips.us-east-1.on.aws", "ecr-fips.us-east-1.api.aws"),
+        ] {
+            assert_eq!(url(host, key()).unwrap(), format!("https://{api}/"));
+        }
         assert_eq!(url(HOST, Credentials { username: "AWS".into(), ..key() }), None);
         assert_eq!(url("1.dkr.ecr.eu-west-1.amazonaws.com.example.org", key()), None);
     }
