@@ -1,7 +1,8 @@
 #!/bin/sh
 # Installs or upgrades an Atoll node from a signed release. Run it with --help for the options.
 #
-# Only the last line runs a command, so a truncated copy of this script does nothing.
+# The shell parses the whole brace group before it runs any of it, so a truncated copy of this script does nothing.
+{
 set -eu
 
 # deploy/release/sign.sh fills in these three values.
@@ -289,5 +290,5 @@ main() {
   esac
 }
 
-# The braces make a partial line a syntax error. In `curl … | sh`, standard input is the script.
-{ main "$@" </dev/null; }
+# In `curl … | sh`, standard input is the script.
+main "$@" </dev/null; }

@@ -57,7 +57,7 @@ class SignedRelease(unittest.TestCase):
         return run("sh", self.release / "install.sh", "--from", location, *OPTIONS, *options, "download", self.saved)
 
     def upgrade(self, installed_version, location, *options):
-        functions = (self.release / "install.sh").read_text().rstrip().rpartition("\n")[0]
+        functions = (self.release / "install.sh").read_text().rstrip().rpartition("\n")[0] + "\n}"
         script = functions + FAKE_NODE % installed_version
         return run("sh", "-s", "--", "--from", location, *options, input=script, cwd=self.dir)
 
@@ -144,7 +144,7 @@ class SignedRelease(unittest.TestCase):
 
     def test_truncated_script_does_nothing(self):
         script = (self.release / "install.sh").read_text().rstrip()
-        for length in [len(script) // 2, *range(script.rindex("\n"), len(script))]:
+        for length in [*range(0, len(script), 23), *range(script.rindex("main"), len(script))]:
             result = run("sh", "-s", "--", "--help", input=script[:length])
             self.assertEqual(result.stdout, "")
             self.assertRegex(result.stderr, "^$|[Ss]yntax error|unexpected EOF")
