@@ -19,13 +19,17 @@ use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use super::diff_marks::DiffMarks;
-use super::restore_point_trigger::{Purpose, RestorePointTrigger, Scheduled};
+use super::restore_point_trigger::{Purpose, RequestError, RestorePointTrigger, Scheduled};
 use crate::context::NodeContext;
 
 /// When a restore point is first requested again. Most saves finish sooner. During a slower one, each request adds a
 /// restore point that waits for the same transfer, so the delay doubles.
 const REPEAT_DELAY: Duration = Duration::from_secs(3);
 const REPEAT_DELAY_MAX: Duration = Duration::from_secs(30);
+
+/// How long a request is repeated while it does not reach the owner, whose node process may be restarting.
+const REACH_TIMEOUT: Duration = Duration::from_secs(15);
+const REACH_DELAY: Duration = Duration::from_millis(250);
 
 /// How long a saved disk's operation waits for the owner to end a suspension of failover.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -166,6 +170,7 @@ impl DiskSaver {
         first_request: &PendingSave,
         purpose: Purpose,
     ) -> Result<(), Cause> {
+        let began = Instant::now();
         loop {
             let (record, need) =
                 self.read_disk(id, |state, record| (record.clone(), state.save_need(record)))?;
@@ -186,7 +191,11 @@ impl DiskSaver {
                     return Err(Cause::Failed(reason.clone()));
                 }
                 (Ok(Scheduled::Unchanged | Scheduled::NoDisk | Scheduled::Unsupported), _) => return Ok(()),
-                (Err(reason), _) => return Err(Cause::Failed(reason)),
+                (Err(RequestError::Unreached(_)), _) if began.elapsed() < REACH_TIMEOUT => {
+                    sleep(REACH_DELAY).await;
+                    continue;
+                }
+                (Err(error), _) => return Err(Cause::Failed(error.to_string())),
             };
             let progress = tokio::select! {
                 progress = self.wait_for_restore_point(id, &record, due_ms) => progress?,
@@ -207,7 +216,7 @@ impl DiskSaver {
             delay = REPEAT_DELAY_MAX.min(2 * delay);
             // Without a mark, the owner reports a restore point even if the disk has not changed.
             if let Err(reason) = self.restore_point_trigger.request(id, record, None, purpose).await {
-                debug!(sandbox_id = %id, reason, "cannot repeat the request for a restore point");
+                debug!(sandbox_id = %id, %reason, "cannot repeat the request for a restore point");
             }
         }
     }

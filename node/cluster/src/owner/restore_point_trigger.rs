@@ -52,6 +52,15 @@ pub enum Scheduled {
     NoDisk,
 }
 
+/// Why a request has failed. The messages are for the user.
+#[derive(Debug, thiserror::Error)]
+pub enum RequestError {
+    #[error("its node was not reached: {0}")]
+    Unreached(String),
+    #[error("{0}")]
+    Refused(String),
+}
+
 /// Why a restore point is requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
@@ -71,15 +80,14 @@ pub struct RestorePointTrigger {
 }
 
 impl RestorePointTrigger {
-    /// Requests a restore point, unless the disk is unchanged since [`SandboxRecord::saved_mark`]. The error is a
-    /// message for the user.
+    /// Requests a restore point, unless the disk is unchanged since [`SandboxRecord::saved_mark`].
     pub async fn request(
         &self,
         sandbox_id: SandboxId,
         record: &SandboxRecord,
         saved_mark: Option<u64>,
         purpose: Purpose,
-    ) -> Result<Scheduled, String> {
+    ) -> Result<Scheduled, RequestError> {
         let owner = record.placement.node_id;
         let request = RestorePointRequest {
             sandbox_id,
@@ -93,12 +101,13 @@ impl RestorePointTrigger {
                 Purpose::Save | Purpose::Diff => Flush::BestEffort,
             },
         };
-        if owner == self.link.local_node() {
-            return self.schedule(request).await;
-        }
-        let result =
-            call(self.link.as_ref(), owner, StreamHeader::RestorePoint, &request, REQUEST_TIMEOUT).await;
-        result.unwrap_or_else(|error| Err(format!("its node was not reached: {error}")))
+        let response = match owner == self.link.local_node() {
+            true => self.schedule(request).await,
+            false => call(self.link.as_ref(), owner, StreamHeader::RestorePoint, &request, REQUEST_TIMEOUT)
+                .await
+                .map_err(|error| RequestError::Unreached(error.to_string()))?,
+        };
+        response.map_err(RequestError::Refused)
     }
 
     pub async fn serve(&self, mut stream: ByteStream) -> anyhow::Result<()> {

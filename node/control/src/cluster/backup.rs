@@ -130,7 +130,8 @@ impl ClusterHandler {
         saved_mark: Option<u64>,
     ) -> (SandboxId, Result<Scheduled, String>) {
         let trigger = &self.restore_point_trigger;
-        (sandbox_id, trigger.request(sandbox_id, record, saved_mark, Purpose::FlushedSave).await)
+        let scheduled = trigger.request(sandbox_id, record, saved_mark, Purpose::FlushedSave).await;
+        (sandbox_id, scheduled.map_err(|error| error.to_string()))
     }
 
     /// Asks the owners of unsaved disks for restore points.
@@ -169,7 +170,7 @@ impl ClusterHandler {
             }
             Ok(Scheduled::NoDisk | Scheduled::Unchanged | Scheduled::Unsupported) => Prospect::Unavailable,
             Err(reason) => {
-                tracing::info!(%sandbox_id, reason, "cannot request a restore point for a backup");
+                tracing::info!(%sandbox_id, %reason, "cannot request a restore point for a backup");
                 Prospect::Unavailable
             }
         };
