@@ -2,6 +2,7 @@
 //! runner's reports to the region.
 
 mod assignments;
+mod background_saves;
 pub mod buckets;
 pub mod build_watcher;
 pub mod captures;

@@ -206,6 +206,7 @@ impl Runner {
             stopping.clone(),
             tasks.clone(),
         );
+        let captures_max = config.captures_max.max(1);
         let boot_id_file = config.data_dir.join("boot-id");
         let last_boot = LastBoot::load(boot_id_file.clone());
         tasks.spawn(actor.run(mounts.clone(), last_boot, config.after_restart));
@@ -216,6 +217,7 @@ impl Runner {
         });
         Ok(RunnerHandle {
             boot_id_file: boot_id_file.into(),
+            captures_max,
             runtime,
             operations,
             mounts,
@@ -235,6 +237,7 @@ impl Runner {
 #[derive(Clone)]
 pub struct RunnerHandle {
     boot_id_file: Arc<Path>,
+    captures_max: usize,
     runtime: Arc<dyn Runtime>,
     operations: Operations,
     mounts: Mounts,
@@ -382,6 +385,16 @@ impl RunnerHandle {
         mark: u64,
     ) -> Result<Option<SyncCount>, RuntimeError> {
         self.runtime.checkpoints().ok_or(Unsupported::Checkpoints)?.saved_syncs(incarnation, mark).await
+    }
+
+    /// See [`atoll_runtime::Checkpoints::write_stamps`].
+    pub async fn write_stamps(&self, disks: Vec<Incarnation>) -> Result<Vec<Option<u64>>, RuntimeError> {
+        self.runtime.checkpoints().ok_or(Unsupported::Checkpoints)?.write_stamps(disks).await
+    }
+
+    /// See [`RunnerConfig::captures_max`].
+    pub fn captures_max(&self) -> usize {
+        self.captures_max
     }
 
     /// See [`atoll_runtime::Checkpoints::sync_disk`].

@@ -40,6 +40,9 @@ pub trait Checkpoints: Send + Sync {
         incarnation: Incarnation,
         mark: u64,
     ) -> Result<Option<SyncCount>, RuntimeError>;
+    /// Returns a number for each disk, which changes whenever the disk does, or `None` if the disk has no such number.
+    /// This is much cheaper than [`Checkpoints::has_changed`], but the number may also change without a write.
+    async fn write_stamps(&self, disks: Vec<Incarnation>) -> Result<Vec<Option<u64>>, RuntimeError>;
     /// Makes every change to the disk survive a power cut.
     async fn sync_disk(&self, incarnation: Incarnation) -> Result<(), RuntimeError>;
     /// Returns the size of the next layer after the checkpoint `since` if it is known to exceed `bytes_max`. This is

@@ -643,6 +643,10 @@ impl Checkpoints for FakeRuntime {
         Ok(None)
     }
 
+    async fn write_stamps(&self, disks: Vec<Incarnation>) -> Result<Vec<Option<u64>>, RuntimeError> {
+        Ok(vec![None; disks.len()])
+    }
+
     async fn sync_disk(&self, _: Incarnation) -> Result<(), RuntimeError> {
         Ok(())
     }

@@ -11,6 +11,7 @@ pub mod layers;
 pub(crate) mod mounts;
 pub(crate) mod trim;
 pub(crate) mod volumes;
+pub(crate) mod write_counter;
 pub(crate) mod write_tracking;
 
 #[cfg(test)]

@@ -304,6 +304,12 @@ impl Server {
                 }
                 None => Ok(Reply::SavedSyncs { count: None }),
             },
+            Call::WriteStamps { disks } => {
+                let checkpoints = runtime.checkpoints().ok_or(Unsupported::Checkpoints)?;
+                let stamps =
+                    checkpoints.write_stamps(disks.into_iter().map(Incarnation::from).collect()).await?;
+                Ok(Reply::WriteStamps { stamps })
+            }
             Call::SyncDisk { which } => {
                 done(runtime.checkpoints().ok_or(Unsupported::Checkpoints)?.sync_disk(which.into()).await)
             }
@@ -442,6 +448,7 @@ fn mutated_sandbox(call: &Call) -> Option<Incarnation> {
         | Call::ReleaseStandby
         | Call::HasChanged { .. }
         | Call::SavedSyncs { .. }
+        | Call::WriteStamps { .. }
         | Call::SyncDisk { .. }
         | Call::OversizedChanges { .. }
         | Call::Changes { .. }

@@ -118,6 +118,9 @@ pub(super) enum Call {
         which: WireIncarnation,
         mark: u64,
     },
+    WriteStamps {
+        disks: Vec<WireIncarnation>,
+    },
     SyncDisk {
         which: WireIncarnation,
     },
@@ -230,6 +233,9 @@ pub(super) enum Reply {
     },
     SavedSyncs {
         count: Option<SyncCount>,
+    },
+    WriteStamps {
+        stamps: Vec<Option<u64>>,
     },
     Leased {
         had_ended: bool,
@@ -429,6 +435,7 @@ impl Call {
             Call::ReleaseStandby => "release_standby",
             Call::HasChanged { .. } => "has_changed",
             Call::SavedSyncs { .. } => "saved_syncs",
+            Call::WriteStamps { .. } => "write_stamps",
             Call::SyncDisk { .. } => "sync_disk",
             Call::Changes { .. } => "changes",
             Call::ReadAhead { .. } => "read_ahead",

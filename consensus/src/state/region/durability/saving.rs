@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use atoll_api::durability::CHECKPOINT_INTERVAL;
 use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase, Placement};
 use atoll_api::termination::FailureCause;
@@ -194,6 +195,13 @@ impl RegionState {
         } else {
             Protection::LocalDisk
         })
+    }
+
+    /// Returns whether the owner saves the disk's changes within about a second, instead of at an interval.
+    pub fn saves_continuously(&self, record: &SandboxRecord) -> bool {
+        (record.desired, &record.phase) == (Desired::Running, &Phase::Running)
+            && !record.labels.contains_key(CHECKPOINT_INTERVAL)
+            && self.protection(record) == Some(Protection::Replica)
     }
 
     /// Returns nodes for which one copy of a restore point counts as saved, because a backup makes its own copy.

@@ -10,6 +10,7 @@ use super::EmbeddedRuntime;
 use crate::blocking::blocking;
 use crate::capabilities::{Changes, Checkpoints, Flush};
 use crate::embedded::sandbox::Sandbox;
+use crate::embedded::sandbox::checkpoints::write_stamp;
 use crate::image::LayerFormat;
 use crate::runtime::{Incarnation, RuntimeError};
 use crate::sync_counter::SyncCount;
@@ -38,6 +39,12 @@ impl Checkpoints for EmbeddedRuntime {
     ) -> Result<Option<SyncCount>, RuntimeError> {
         let sandbox = self.sandbox(incarnation).await?;
         blocking(move || Ok(sandbox.disk_activity().saved_syncs(mark))).await
+    }
+
+    async fn write_stamps(&self, disks: Vec<Incarnation>) -> Result<Vec<Option<u64>>, RuntimeError> {
+        self.ensure_loaded().await?;
+        let sandboxes: Vec<_> = disks.iter().map(|disk| self.sandboxes().get(disk).cloned()).collect();
+        blocking(move || Ok(sandboxes.iter().map(|sandbox| write_stamp(sandbox.as_ref()?)).collect())).await
     }
 
     async fn sync_disk(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {

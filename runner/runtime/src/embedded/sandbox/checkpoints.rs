@@ -18,7 +18,6 @@ pub(crate) mod verification;
 
 use std::fs;
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -36,6 +35,7 @@ use crate::embedded::storage::layer_stream::stream;
 use crate::embedded::storage::layers::diff::{EMPTY_LAYER_BYTES, ReadMode, write_changes_as};
 use crate::embedded::storage::layers::overlay::OverlayDirs;
 use crate::embedded::storage::layers::{Index, file_clock_ns};
+use crate::embedded::storage::write_counter::{self, sectors_written};
 use crate::image::LayerFormat;
 use crate::sync_counter::{SyncCount, SyncCounter};
 
@@ -122,6 +122,14 @@ fn journal(sandbox: &Sandbox) -> Option<Arc<ChangeJournal>> {
         activity.journal = run.map(|run| (run, start()));
     }
     activity.running_journal()
+}
+
+/// See [`crate::Checkpoints::write_stamps`]. Blocking.
+pub(crate) fn write_stamp(sandbox: &Sandbox) -> Option<u64> {
+    let journal = sandbox.disk_activity().running_journal();
+    journal
+        .and_then(|journal| journal.stamp())
+        .or_else(|| write_counter::stamp(device(&sandbox.dir).ok()??).ok()?)
 }
 
 fn sync_count(sandbox: &Sandbox) -> Option<SyncCount> {
@@ -489,22 +497,6 @@ fn path(dir: &Path, mark: u64) -> PathBuf {
     dir.join(INDEX_DIR).join(format!("{mark:016x}"))
 }
 
-/// Returns the sectors written to the disk's block device, or `None` if it has no dedicated device or that
-/// device keeps no statistics.
-fn sectors_written(mount_point: &Path) -> io::Result<Option<u64>> {
-    let device = fs::metadata(mount_point)?.dev();
-    if device == fs::metadata(mount_point.parent().unwrap_or(mount_point))?.dev() {
-        return Ok(None);
-    }
-    let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
-    if fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/queue/iostats"))?.trim() == "0" {
-        return Ok(None);
-    }
-    let stat = fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/stat"))?;
-    // Sectors written, as in Documentation/admin-guide/iostats.
-    Ok(stat.split_whitespace().nth(6).and_then(|sectors| sectors.parse().ok()))
-}
-
 /// `None` if the disk has no file system of its own.
 fn used_bytes(mount_point: &Path) -> Option<u64> {
     device(mount_point.parent()?).ok()??;
@@ -579,28 +571,6 @@ mod tests {
             write(name, bytes);
             assert_eq!(estimated_bytes(&overlay, &second), Some(changed_bytes(&overlay, &second)), "{name}");
         }
-    }
-
-    #[test]
-    #[ignore = "needs root"]
-    fn a_device_without_statistics_has_no_write_counter_but_counts_syncs() {
-        let mount = crate::embedded::storage::test_mount::TestMount::format("ext4", 16 << 20);
-        let device = fs::metadata(mount.path()).unwrap().dev();
-        let switch = format!(
-            "/sys/dev/block/{}:{}/queue/iostats",
-            rustix::fs::major(device),
-            rustix::fs::minor(device)
-        );
-        let counter = SyncCounter::open(device).unwrap();
-
-        fs::write(&switch, "0").unwrap();
-        let (sectors, before) = (sectors_written(&mount.path()), counter.read());
-        let synced = fs::File::create(mount.path().join("file")).and_then(|file| file.sync_all());
-        let after = counter.read();
-        fs::write(&switch, "1").unwrap();
-
-        assert!(sectors.unwrap().is_none() && sectors_written(&mount.path()).unwrap().is_some());
-        assert!(synced.is_ok() && before != after);
     }
 
     /// The index is not synced, so a crash can leave any prefix of it, possibly followed by zeros.

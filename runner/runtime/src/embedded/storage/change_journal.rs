@@ -147,6 +147,13 @@ impl ChangeJournal {
         (state.position, inodes)
     }
 
+    /// Returns a number that grows with every change, or `None` while the journal may miss writes through a mapping.
+    pub(crate) fn stamp(&self) -> Option<u64> {
+        let mut state = self.state.lock();
+        state.poll(&self.mount_point);
+        state.knows_writers.then_some(state.position.0)
+    }
+
     /// Records that the checkpoint `mark` has every change up to `position`. `inodes` lists all of its files.
     pub(crate) fn record_checkpoint(&self, mark: u64, position: Position, inodes: impl Iterator<Item = u64>) {
         let mut state = self.state.lock();

@@ -47,6 +47,14 @@ impl Checkpoints for RemoteRuntime {
         }
     }
 
+    async fn write_stamps(&self, disks: Vec<Incarnation>) -> Result<Vec<Option<u64>>, RuntimeError> {
+        let disks = disks.into_iter().map(WireIncarnation::from).collect();
+        match self.call(Call::WriteStamps { disks }).await?.reply {
+            Reply::WriteStamps { stamps } => Ok(stamps),
+            other => Err(unexpected(&other)),
+        }
+    }
+
     async fn sync_disk(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
         match self.call(Call::SyncDisk { which: incarnation.into() }).await?.reply {
             Reply::Done => Ok(()),
