@@ -314,7 +314,13 @@ impl Owner {
                 return self.captures.report_outcome(incarnation, CaptureOutcome::Failed { reason }).await;
             }
             ReportKind::Checkpointed { checkpoint, taken_at_ms } => {
-                return self.captures.commit_restore_point(incarnation, checkpoint, taken_at_ms).await;
+                return self
+                    .captures
+                    .commit_restore_points(vec![(incarnation, checkpoint, taken_at_ms)])
+                    .await;
+            }
+            ReportKind::CheckpointedJointly(reports) => {
+                return self.captures.commit_joint_restore_points(sandbox_id, reports).await;
             }
         };
         match self.region.propose(command).await {

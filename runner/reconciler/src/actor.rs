@@ -17,6 +17,7 @@ use crate::assignment::{Assignment, Report, ReportKind};
 use crate::handle::{PREPARE_DEADLINE, RunnerConfig, RunnerStatus, remove_unused_mounts};
 use crate::last_boot::LastBoot;
 use crate::mount::Mounts;
+use crate::operations::rendezvous::Participant;
 use crate::operations::{self, Operations};
 use crate::reconcile::{
     Action, AfterRestart, Event, Operation, OperationError, OperationId, Reconciler, Watch,
@@ -61,6 +62,8 @@ pub(crate) struct Actor {
     stopping: CancellationToken,
     tasks: TaskTracker,
     running: HashMap<OperationId, CancellationToken>,
+    /// The participants of the joint checkpoint whose operations are being started.
+    participants: Vec<Participant>,
     /// One exit watch per serving sandbox. The watch for the next run replaces and cancels it.
     watches: HashMap<Incarnation, tokio_util::sync::DropGuard>,
     events: mpsc::Sender<Wakeup>,
@@ -102,6 +105,7 @@ impl Actor {
             stopping,
             tasks,
             running,
+            participants: Vec::new(),
             watches,
             events,
             wakeups,
@@ -261,7 +265,12 @@ impl Actor {
         if matches!(operation, Operation::Remove) {
             self.watches.remove(&incarnation);
         }
-        let name = operation.name();
+        if let Operation::Checkpoint { disks: disks @ 2.., .. } = operation
+            && self.participants.is_empty()
+        {
+            self.participants = Participant::group(disks);
+        }
+        let (name, participant) = (operation.name(), self.participants.pop());
         let span = tracing::info_span!(
             "operation",
             name,
@@ -290,9 +299,9 @@ impl Actor {
                     durations.observe(name, &result, start.elapsed());
                     Event::Captured { operation_id, result }
                 }
-                Operation::Checkpoint { policy: request, mode } => {
+                Operation::Checkpoint { policy: request, mode, .. } => {
                     let taken_at_ms = operations.chains.advance_time(incarnation, request.restore_point_ms);
-                    let checkpoint = operations.checkpoint(incarnation, &request, mode);
+                    let checkpoint = operations.checkpoint_with(incarnation, &request, mode, participant);
                     let result = run_with_deadline(checkpoint, deadline, &cancel, name).await;
                     log_result(&result, start);
                     durations.observe(name, &result, start.elapsed());
@@ -448,6 +457,7 @@ fn log_report(report: &Report) {
         | ReportKind::FinalCheckpoint { checkpoint: Some(checkpoint), .. } => {
             tracing::debug!(%sandbox_id, %generation, bytes = checkpoint.image.bytes, "disk saved")
         }
+        ReportKind::CheckpointedJointly(reports) => reports.iter().for_each(log_report),
         ReportKind::Resized { resources, result } => {
             tracing::info!(%sandbox_id, %generation, ?resources, ?result, "resized")
         }

@@ -83,6 +83,9 @@ pub struct CheckpointPolicy {
     /// Whether the record marks `last` as stale. If so, the next check is reported even if it finds no
     /// changes.
     pub is_stale: bool,
+    /// Whether checkpoints show the same moment as those of the volumes that the sandbox can write to, and of their other
+    /// writers.
+    pub is_joint: bool,
     pub format: LayerFormat,
 }
 
@@ -151,6 +154,9 @@ pub enum ReportKind {
         checkpoint: CheckpointTaken,
         taken_at_ms: u64,
     },
+    /// The [`ReportKind::Checkpointed`] reports of disks that were read at one moment, because this sandbox was due. They
+    /// must be recorded together.
+    CheckpointedJointly(Vec<Report>),
     /// The sandbox has stopped, and a [`ReportKind::FinalCheckpoint`] will follow.
     StoppedUnsaved,
     /// Like [`ReportKind::Checkpointed`], for a stopped sandbox. `checkpoint` is `None` if the runtime takes none.

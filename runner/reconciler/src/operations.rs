@@ -2,6 +2,7 @@
 
 mod chain;
 mod disk;
+pub(crate) mod rendezvous;
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -105,7 +106,7 @@ impl Operations {
             Operation::Capture { request: params, mode } => {
                 self.capture(incarnation, &params, mode).await.map(drop)
             }
-            Operation::Checkpoint { policy: params, mode } => {
+            Operation::Checkpoint { policy: params, mode, .. } => {
                 self.checkpoint(incarnation, &params, mode).await.map(drop)
             }
             Operation::SetEgress(spec) => Ok(self.runtime.set_egress(incarnation, &spec.egress).await?),

@@ -22,6 +22,7 @@ mod check_batches;
 mod checkpointing;
 mod contract;
 mod dirty_set;
+mod joint_checkpoints;
 mod next;
 mod reports;
 mod resizing;
@@ -31,6 +32,7 @@ use capture_turns::CaptureTurns;
 use check_batches::CheckBatches;
 pub use contract::*;
 use dirty_set::DirtySet;
+use joint_checkpoints::JointCheckpoints;
 use next::{Goal, has_pre_claim_identity};
 use reports::LastReport;
 pub(crate) use slot::describe_exit;
@@ -49,6 +51,7 @@ pub struct Reconciler {
     dirty_set: DirtySet,
     check_batches: CheckBatches,
     capture_turns: CaptureTurns,
+    joint_checkpoints: JointCheckpoints,
     last_reports: BTreeMap<SandboxId, LastReport>,
     capture_reports: BTreeMap<SandboxId, (u64, Instant)>,
     operations: BTreeMap<OperationId, Incarnation>,
@@ -85,6 +88,7 @@ impl Reconciler {
             dirty_set: DirtySet::default(),
             check_batches: CheckBatches::default(),
             capture_turns: CaptureTurns::default(),
+            joint_checkpoints: JointCheckpoints::default(),
             last_reports: BTreeMap::new(),
             capture_reports: BTreeMap::new(),
             operations: BTreeMap::new(),

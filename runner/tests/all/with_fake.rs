@@ -420,6 +420,7 @@ async fn failed_flush_fails_a_capture_but_not_a_move() {
         restore_point_ms: 0,
         format: LayerFormat::Patches,
         is_stale: false,
+        is_joint: false,
     };
     let released = harness.runner.release(incarnation(1, 1), &policy, MigrationScope::Disk).await.unwrap();
     assert!(released.disk.is_some());

@@ -163,6 +163,10 @@ impl RegionState {
                 let report = CaptureReport { outcome, refused, memory };
                 self.report_capture(sandbox_id, placement, kind, report, now_ms)
             }
+            ReportRestorePoints { disks, now_ms } => {
+                self.report_restore_points(disks, now_ms);
+                Ok(())
+            }
             UnarchiveSandbox { sandbox_id, placement, now_ms } => {
                 self.restore_sandbox(sandbox_id, placement, now_ms)
             }

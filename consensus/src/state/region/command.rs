@@ -434,6 +434,12 @@ pub enum RegionCommand {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         memory: Option<MemoryOutcome>,
     },
+    /// Records the restore points of disks that were read at one moment, as `ReportCapture` does for one. Skips the disks
+    /// that have been replaced. Requires [`ClusterState::is_upgraded`](crate::state::cluster::ClusterState::is_upgraded).
+    ReportRestorePoints {
+        disks: Vec<(SandboxId, Placement, CaptureOutcome)>,
+        now_ms: u64,
+    },
     /// Restores an archived sandbox on any node with capacity. Requires the next
     /// generation. The desired state becomes Running and the phase Pending.
     #[serde(rename = "RestoreSandbox")]

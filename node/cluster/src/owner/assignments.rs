@@ -236,13 +236,15 @@ impl Owner {
     ) -> Option<CheckpointPolicy> {
         let needs_restore_points =
             record.takes_restore_points() && !matches!(record.desired, Desired::Deleted | Desired::Archived);
-        let interval_s = record.durability().checkpoint_interval_s;
+        let durability = record.durability();
+        let interval_s = durability.checkpoint_interval_s;
         needs_restore_points.then(|| CheckpointPolicy {
             name: image_name(record.organization_id, sandbox_id),
             interval: (interval_s > 0).then(|| Duration::from_secs(interval_s.into())),
             last: last_checkpoint(record),
             restore_point_ms: restore_point_ms(record),
             is_stale: record.storage.is_unsaved || record.storage.restore_point_failure.is_some(),
+            is_joint: durability.saves_before_reply && interval_s > 0,
             format: LayerFormat::Patches,
         })
     }

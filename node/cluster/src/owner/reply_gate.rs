@@ -16,7 +16,6 @@ use atoll_consensus::group::{ClusterGroup, RegionGroup};
 use atoll_consensus::state::region::{Protection, RegionCommand, RegionOutcome, RegionState, SandboxRecord};
 use atoll_reconciler::RunnerHandle;
 use atoll_runtime::{Incarnation, SyncCount, SyncCounter};
-use futures_util::future::try_join_all;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::{debug, warn};
@@ -128,8 +127,13 @@ impl ReplyGate {
         })
     }
 
-    async fn pass(&self, disk: &GatedDisk, writes: Writes, protection: Protection) -> io::Result<()> {
-        let arrived = Instant::now();
+    async fn pass(
+        &self,
+        disk: &GatedDisk,
+        writes: Writes,
+        protection: Protection,
+        arrived: Instant,
+    ) -> io::Result<()> {
         if writes == Writes::Synced
             && self.refresh_saved_syncs(disk).await.is_some()
             && disk.has_saved_syncs()
@@ -238,12 +242,16 @@ impl Passage {
 
     /// Waits until the bytes that the sandbox sent before this call may pass. After an error, they never may.
     pub async fn wait(&self) -> io::Result<()> {
-        let began = Instant::now();
-        let disks = self.unconfirmed().into_iter();
-        let passed =
-            try_join_all(disks.map(|(disk, protection)| self.gate.pass(disk, self.writes, protection))).await;
-        self.gate.runner.metrics().reply_waits.observe(began.elapsed().as_secs_f64());
-        passed.map(drop)
+        let (arrived, mut passed) = (Instant::now(), Ok(()));
+        // One at a time, because the first save usually includes the other disks.
+        for (disk, protection) in self.unconfirmed() {
+            passed = self.gate.pass(disk, self.writes, protection, arrived).await;
+            if passed.is_err() {
+                break;
+            }
+        }
+        self.gate.runner.metrics().reply_waits.observe(arrived.elapsed().as_secs_f64());
+        passed
     }
 
     /// Returns the approximate number of open connections to the sandbox.

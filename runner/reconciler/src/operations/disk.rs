@@ -1,6 +1,8 @@
 //! Saves a sandbox's disk as an image. Captures and checkpoints extend the same chain of layers, so each reads
 //! only the changes since the previous one.
 
+use std::time::Duration;
+
 use atoll_images::store::BlobWriter;
 use atoll_runtime::{
     Changes, CommittedImage, Flush, Image, Incarnation, Layer, LayerFormat, LayerTar, RuntimeError,
@@ -8,6 +10,7 @@ use atoll_runtime::{
 };
 
 use super::Operations;
+use super::rendezvous::Participant;
 use crate::assignment::{CaptureRequest, Captured, CheckpointPolicy, CheckpointTaken};
 use crate::memory_image::{self, RestoreTarget};
 use crate::reconcile::{OperationError, Quiesce};
@@ -16,6 +19,8 @@ use crate::reconcile::{OperationError, Quiesce};
 const MAX_PRECOPY_ROUNDS: usize = 3;
 /// A small round can follow an even smaller one that spent a long time hashing.
 const CHEAP_ROUND_BYTES: u64 = 16 << 20;
+/// How long a frozen sandbox waits for the rest of its joint checkpoint. This exceeds the runtime's own wait for a volume.
+const JOINT_FREEZE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The base for the next checkpoint layer.
 struct CheckpointBase {
@@ -51,6 +56,7 @@ impl Operations {
             last,
             restore_point_ms,
             is_stale: false,
+            is_joint: false,
             format: request.format,
         };
         let taken_at_ms = self.chains.advance_time(incarnation, restore_point_ms);
@@ -125,8 +131,22 @@ impl Operations {
         policy: &CheckpointPolicy,
         mode: Quiesce,
     ) -> Result<Option<CheckpointTaken>, OperationError> {
+        self.checkpoint_with(incarnation, policy, mode, None).await
+    }
+
+    /// Like [`Operations::checkpoint`], as a part of a joint checkpoint if there is a `participant`.
+    pub(crate) async fn checkpoint_with(
+        &self,
+        incarnation: Incarnation,
+        policy: &CheckpointPolicy,
+        mode: Quiesce,
+        participant: Option<Participant>,
+    ) -> Result<Option<CheckpointTaken>, OperationError> {
         let head = self.at_head(incarnation, policy);
-        let taken = self.extend_chain(incarnation, &head, mode, Flush::BestEffort).await?;
+        let taken = match participant {
+            Some(participant) => self.extend_chain_jointly(incarnation, &head, mode, participant).await?,
+            None => self.extend_chain(incarnation, &head, mode, Flush::BestEffort).await?,
+        };
         let is_recorded = head.last == policy.last;
         // A stale checkpoint is replicated again, which is impossible if one of its layers is gone.
         if taken.is_some() || head.last.is_none() || is_recorded && !policy.is_stale {
@@ -174,21 +194,66 @@ impl Operations {
         mode: Quiesce,
         flush: Flush,
     ) -> Result<Option<CheckpointTaken>, OperationError> {
+        let Some(precopied) = self.prepare_read(incarnation, policy, mode, flush).await? else {
+            return Ok(None);
+        };
+        if precopied.last != policy.last && self.is_current(incarnation, &precopied).await {
+            return Ok(precopied.last);
+        }
+        self.checkpoint_quiesced(incarnation, &precopied, mode).await.map(Some)
+    }
+
+    /// Like [`Operations::extend_chain`], but reads the disk as it is at a moment when all participants are frozen.
+    async fn extend_chain_jointly(
+        &self,
+        incarnation: Incarnation,
+        policy: &CheckpointPolicy,
+        mode: Quiesce,
+        participant: Participant,
+    ) -> Result<Option<CheckpointTaken>, OperationError> {
+        let precopied = self.prepare_read(incarnation, policy, mode, Flush::BestEffort).await?;
+        let has_unread_changes = precopied.as_ref().is_some_and(|precopied| precopied.last == policy.last);
+        let latest = precopied.as_ref().unwrap_or(policy);
+        let parent = self.checkpoint_base(incarnation, latest).await?;
+        let Some(frozen) = participant.prepared(precopied.is_some()).await else { return Ok(None) };
+        let read = async {
+            tokio::time::timeout(JOINT_FREEZE_TIMEOUT, frozen.wait()).await.map_err(|_| {
+                RuntimeError::TimedOut("a volume or another sandbox that mounts it did not freeze".into())
+            })?;
+            if !has_unread_changes && self.is_current(incarnation, latest).await {
+                return Ok(None);
+            }
+            self.read_changes(incarnation, parent.mark, policy.format).await.map(Some)
+        };
+        match self.while_quiesced(incarnation, mode, read).await? {
+            Some(read) => self.stack(incarnation, &parent, read, &policy.name).await.map(Some),
+            None => Ok(precopied.and_then(|precopied| precopied.last)),
+        }
+    }
+
+    /// Pre-copies large changes, and returns the policy to continue with. Returns `None` if the disk has not changed.
+    async fn prepare_read(
+        &self,
+        incarnation: Incarnation,
+        policy: &CheckpointPolicy,
+        mode: Quiesce,
+        flush: Flush,
+    ) -> Result<Option<CheckpointPolicy>, OperationError> {
         let since = policy.last.as_ref().map(|last| last.mark);
         if !self.has_changed(incarnation, since, flush).await.map_err(unreadable)? {
             return Ok(None);
         }
         self.ensure_space(incarnation, since).await.map_err(unreadable)?;
-        let precopied = match mode {
+        Ok(Some(match mode {
             Quiesce::Already => policy.clone(),
             Quiesce::ByFreezing => self.precopy(incarnation, policy).await,
-        };
-        if let Some(last) = precopied.last.as_ref().filter(|_| precopied.last != policy.last)
-            && matches!(self.has_changed(incarnation, Some(last.mark), Flush::BestEffort).await, Ok(false))
-        {
-            return Ok(precopied.last);
-        }
-        self.checkpoint_quiesced(incarnation, &precopied, mode).await.map(Some)
+        }))
+    }
+
+    /// Returns whether the disk is known to be unchanged since `policy.last`.
+    async fn is_current(&self, incarnation: Incarnation, policy: &CheckpointPolicy) -> bool {
+        let since = policy.last.as_ref().map(|last| last.mark);
+        matches!(self.has_changed(incarnation, since, Flush::BestEffort).await, Ok(false))
     }
 
     /// Fails if the changes cannot fit in the store, before the sandbox is frozen or anything is written.

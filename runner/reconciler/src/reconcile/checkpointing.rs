@@ -81,14 +81,22 @@ impl CheckpointSchedule {
         is_due.then_some(Kind::Checkpoint)
     }
 
-    pub(super) fn begin(&mut self, container: Container) -> Option<Operation> {
+    pub(super) fn is_joint(&self) -> bool {
+        self.policy.as_ref().is_some_and(|policy| policy.is_joint)
+    }
+
+    pub(super) fn is_backing_off(&self, now: Instant) -> bool {
+        self.failures > 0 && self.due(now).is_none()
+    }
+
+    pub(super) fn begin(&mut self, container: Container, disks: usize) -> Option<Operation> {
         self.began_stopped = container == Container::Stopped;
         self.began_requested = std::mem::take(&mut self.is_requested);
         let mode = match container {
             Container::Serving => Quiesce::ByFreezing,
             _ => Quiesce::Already,
         };
-        Some(Operation::Checkpoint { policy: self.policy.clone()?, mode })
+        Some(Operation::Checkpoint { policy: self.policy.clone()?, mode, disks })
     }
 
     pub(super) fn on_serving(&mut self, now: Instant) {
@@ -227,15 +235,14 @@ impl Reconciler {
         if slot.checkpointing.is_requested {
             slot.checkpointing.schedule_now(now);
         }
-        if let (Some(kind), Some(desired_version)) = (report, desired_version) {
-            let Incarnation { sandbox_id, generation } = incarnation;
-            actions.push(Action::Send(Report {
-                sandbox_id,
-                generation,
-                desired_version,
-                kind,
-                failure_cause: None,
-            }));
-        }
+        let Incarnation { sandbox_id, generation } = incarnation;
+        let report = report.zip(desired_version).map(|(kind, desired_version)| Report {
+            sandbox_id,
+            generation,
+            desired_version,
+            kind,
+            failure_cause: None,
+        });
+        actions.extend(self.joint_checkpoints.finish(incarnation, report).into_iter().map(Action::Send));
     }
 }

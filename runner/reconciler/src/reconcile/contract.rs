@@ -181,6 +181,8 @@ pub enum Operation {
     Checkpoint {
         policy: CheckpointPolicy,
         mode: Quiesce,
+        /// The number of consecutive checkpoints, including this one, that must read their disks at one moment.
+        disks: usize,
     },
     /// Send the daemon the user and the environment.
     Identify(Arc<RunnerSpec>),

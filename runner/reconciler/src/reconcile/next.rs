@@ -27,7 +27,7 @@
 //! - A sandbox claimed from a warm pool is unreachable until it receives its user and environment (Identify).
 //!   A sandbox whose secrets or services have changed also receives them, but keeps serving.
 //! - When nothing else is due, requested captures run, followed by checkpoints. A serving sandbox is frozen
-//!   for them and always resumed afterwards. See `reconcile/{capturing,checkpointing}.rs`.
+//!   for them and always resumed afterwards. See `reconcile/{capturing,checkpointing,joint_checkpoints}.rs`.
 //! - An absent sandbox with the goal Down is created, but not started, if a capture needs its disk.
 //! - A failure changes the goal from Serving to Down until `desired_version` increases. If the sandbox still
 //!   has its memory, the goal becomes Frozen instead, so that the next start resumes it.
@@ -94,14 +94,30 @@ impl Reconciler {
                 _ if others >= self.operations_max => continue,
                 _ => {}
             }
+            let members = match kind {
+                Kind::Checkpoint => self.checkpoint_members(incarnation, now),
+                _ => Some(vec![incarnation]),
+            };
+            let Some(members) = members else { continue };
             if matches!(kind, Kind::Capture | Kind::Checkpoint) && !self.take_turn(kind, incarnation, now) {
                 continue;
             }
-            self.begin(kind, incarnation, now, actions);
+            self.joint_checkpoints.begin(incarnation, &members);
+            for member in &members {
+                self.begin(kind, *member, members.len(), now, actions);
+            }
         }
     }
 
-    fn begin(&mut self, kind: Kind, incarnation: Incarnation, now: Instant, actions: &mut Vec<Action>) {
+    /// `disks` is the size of a joint checkpoint.
+    fn begin(
+        &mut self,
+        kind: Kind,
+        incarnation: Incarnation,
+        disks: usize,
+        now: Instant,
+        actions: &mut Vec<Action>,
+    ) {
         let spec = self.assignment_of(incarnation).map(|assignment| assignment.spec.clone());
         let memory = self.assignment_of(incarnation).and_then(|assignment| assignment.memory.clone());
         let slot = self.slots.get_mut(&incarnation).expect("due operations have a slot");
@@ -137,7 +153,7 @@ impl Reconciler {
                 Some(operation) => operation,
                 None => return,
             },
-            (Kind::Checkpoint, _) => match slot.checkpointing.begin(slot.container) {
+            (Kind::Checkpoint, _) => match slot.checkpointing.begin(slot.container, disks) {
                 Some(operation) => operation,
                 None => return,
             },

@@ -383,6 +383,17 @@ impl RegionState {
         Ok(())
     }
 
+    pub(crate) fn report_restore_points(
+        &mut self,
+        disks: Vec<(SandboxId, Placement, CaptureOutcome)>,
+        now_ms: u64,
+    ) {
+        for (sandbox_id, placement, outcome) in disks {
+            let report = CaptureReport { outcome, refused: BTreeMap::new(), memory: None };
+            let _ = self.report_capture(sandbox_id, placement, CaptureKind::RestorePoint, report, now_ms);
+        }
+    }
+
     /// Fails pending snapshots and forks because the disk is unavailable. A pending archive keeps waiting for
     /// the owner.
     pub(crate) fn fail_captures(&mut self, sandbox_id: SandboxId, reason: &str, now_ms: u64) {

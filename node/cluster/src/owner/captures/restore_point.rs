@@ -7,9 +7,10 @@ use atoll_consensus::group::GroupError;
 use atoll_consensus::state::region::{
     CaptureOutcome, Footprint, HistoryCommand, RegionCommand, RegionOutcome, SandboxRecord, SavedDisk,
 };
-use atoll_reconciler::CheckpointTaken;
+use atoll_reconciler::{CheckpointTaken, Report, ReportKind};
 use atoll_runtime::Incarnation;
 use atoll_store::replicator::supersede;
+use futures_util::future::{join_all, try_join_all};
 use tracing::{debug, info, warn};
 
 use super::{Captures, LOW_DISK};
@@ -17,41 +18,96 @@ use super::{Captures, LOW_DISK};
 /// A failure reason can quote a path in the sandbox, and every replica stores it.
 const MAX_REASON_CHARS: usize = 500;
 
+/// A saved disk whose replication has ended.
+struct Replicated {
+    incarnation: Incarnation,
+    outcome: CaptureOutcome,
+    /// Whether the outcome has another image than the restore point.
+    is_new: bool,
+}
+
+/// Why a restore point was taken, which decides whether it enters the automatic history.
+#[derive(Clone, Copy)]
+enum Occasion {
+    Reply,
+    Other { is_for_diff: bool, was_withheld: bool },
+}
+
 impl Captures {
-    /// Replicates a saved disk and records it. If the image is already recorded, this confirms its replicas.
-    pub(in crate::owner) async fn commit_restore_point(
+    /// Replicates saved disks, and records them together. If an image is already recorded, this confirms its replicas.
+    pub(in crate::owner) async fn commit_restore_points(
         &self,
-        incarnation: Incarnation,
-        CheckpointTaken { image, mark }: CheckpointTaken,
-        taken_at_ms: u64,
+        disks: Vec<(Incarnation, CheckpointTaken, u64)>,
     ) {
-        let saved = self.local_saved_disk(image, Some(mark), taken_at_ms);
+        let replicate = |(incarnation, CheckpointTaken { image, mark }, taken_at_ms)| async move {
+            let occasion = self.take_occasion(incarnation).await;
+            let saved = self.local_saved_disk(image, Some(mark), taken_at_ms);
+            Some((self.replicate_restore_point(incarnation, saved).await?, occasion))
+        };
+        let replicated: Vec<_> =
+            join_all(disks.into_iter().map(replicate)).await.into_iter().flatten().collect();
+        let outcomes = replicated.iter().map(|(disk, _)| (disk.incarnation, disk.outcome.clone()));
+        let reported = self.report_together(outcomes.collect()).await;
+        for (disk, occasion) in replicated {
+            match &reported {
+                Ok(()) => self.update_history(&disk, occasion).await,
+                Err(error) => log_undelivered(disk.incarnation.sandbox_id, error),
+            }
+        }
+    }
+
+    /// Commits the reports of a joint checkpoint. Only its initiator was due, so the other histories keep their spacing.
+    pub(in crate::owner) async fn commit_joint_restore_points(
+        &self,
+        initiator: SandboxId,
+        reports: Vec<Report>,
+    ) {
+        let others =
+            reports.iter().map(|report| report.sandbox_id).filter(|sandbox_id| *sandbox_id != initiator);
+        self.diff_marks.for_reply.lock().extend(others);
+        let disks = reports.into_iter().filter_map(|Report { sandbox_id, generation, kind, .. }| {
+            let ReportKind::Checkpointed { checkpoint, taken_at_ms } = kind else { return None };
+            Some((Incarnation { sandbox_id, generation }, checkpoint, taken_at_ms))
+        });
+        self.commit_restore_points(disks.collect()).await;
+    }
+
+    async fn take_occasion(&self, incarnation: Incarnation) -> Occasion {
         let sandbox_id = incarnation.sandbox_id;
         let is_for_diff = self.diff_marks.take_request(sandbox_id);
-        let is_for_reply = self.diff_marks.for_reply.lock().remove(&sandbox_id);
-        if is_for_reply {
-            match self.advance_restore_point(incarnation, saved).await {
-                Ok(true) if self.record(incarnation).is_some_and(|record| record.history_length() > 0) => {
+        if self.diff_marks.for_reply.lock().remove(&sandbox_id) {
+            return Occasion::Reply;
+        }
+        let was_withheld = self.diff_marks.take_withheld(sandbox_id);
+        // Without the diff, a periodic restore point would have added these files to the history by now.
+        if was_withheld && self.is_history_due(incarnation) {
+            self.keep_in_history(incarnation).await;
+        }
+        Occasion::Other { is_for_diff, was_withheld }
+    }
+
+    async fn update_history(&self, &Replicated { incarnation, is_new, .. }: &Replicated, occasion: Occasion) {
+        let sandbox_id = incarnation.sandbox_id;
+        match occasion {
+            Occasion::Reply => {
+                if is_new && self.record(incarnation).is_some_and(|record| record.history_length() > 0) {
                     self.diff_marks.withhold(sandbox_id);
                     self.diff_marks.deferred.lock().insert(sandbox_id);
                 }
-                Ok(_) => {}
-                Err(error) => log_undelivered(sandbox_id, &error),
             }
-            return;
+            Occasion::Other { is_for_diff: true, .. } if !self.is_history_due(incarnation) => {
+                self.diff_marks.withhold(sandbox_id)
+            }
+            Occasion::Other { is_for_diff, was_withheld } => {
+                if is_new || was_withheld || is_for_diff {
+                    self.keep_in_history(incarnation).await;
+                }
+            }
         }
-        let was_withheld = self.diff_marks.take_withheld(sandbox_id);
-        let is_due = || self.record(incarnation).is_some_and(|record| record.is_history_due(now_ms()));
-        // Without the diff, a periodic restore point would have added these files to the history by now.
-        if was_withheld && is_due() {
-            self.keep_in_history(incarnation).await;
-        }
-        match self.advance_restore_point(incarnation, saved).await {
-            Ok(_) if is_for_diff && !is_due() => self.diff_marks.withhold(sandbox_id),
-            Ok(is_new) if is_new || was_withheld || is_for_diff => self.keep_in_history(incarnation).await,
-            Ok(_) => {}
-            Err(error) => log_undelivered(sandbox_id, &error),
-        }
+    }
+
+    fn is_history_due(&self, incarnation: Incarnation) -> bool {
+        self.record(incarnation).is_some_and(|record| record.is_history_due(now_ms()))
     }
 
     /// Records the restore point of a stopped sandbox. Returns whether the sandbox must now be marked as saved.
@@ -69,7 +125,7 @@ impl Captures {
             let is_still_stopped =
                 self.record(incarnation).is_some_and(|record| record.desired_version == desired_version);
             let current_ms = if is_still_stopped { taken_at_ms.max(now_ms()) } else { taken_at_ms };
-            self.commit_restore_point(incarnation, saved, current_ms).await;
+            self.commit_restore_points(vec![(incarnation, saved, current_ms)]).await;
         } else if self.diff_marks.take_withheld(incarnation.sandbox_id) {
             self.keep_in_history(incarnation).await;
         }
@@ -83,10 +139,22 @@ impl Captures {
         incarnation: Incarnation,
         saved: SavedDisk,
     ) -> Result<bool, GroupError> {
-        let Some(before) = self.record(incarnation) else { return Ok(false) };
+        let Some(replicated) = self.replicate_restore_point(incarnation, saved).await else {
+            return Ok(false);
+        };
+        self.report(incarnation, replicated.outcome).await.map(|()| replicated.is_new)
+    }
+
+    /// Returns `None` if the incarnation has been replaced.
+    async fn replicate_restore_point(
+        &self,
+        incarnation: Incarnation,
+        saved: SavedDisk,
+    ) -> Option<Replicated> {
+        let before = self.record(incarnation)?;
         let replicas = Replicas::of_restore_point(&before, &saved.image);
         let holders = self.replicate(&saved.image, Some(replicas)).await;
-        let Some(record) = self.record(incarnation) else { return Ok(false) };
+        let record = self.record(incarnation)?;
         let old = record.restore_point().map(|last| &last.image);
         let is_new = old != Some(&saved.image);
         let live = self.replicator.live_nodes();
@@ -99,8 +167,7 @@ impl Captures {
             }
         };
         supersede(&self.store, old.filter(|_| is_recorded && is_new));
-        self.report(incarnation, outcome).await?;
-        Ok(is_recorded && is_new)
+        Some(Replicated { incarnation, outcome, is_new: is_recorded && is_new })
     }
 
     pub(in crate::owner) async fn keep_deferred(&self) {
@@ -168,6 +235,18 @@ impl Captures {
         if let Err(error) = self.report(incarnation, outcome).await {
             log_undelivered(incarnation.sandbox_id, &error);
         }
+    }
+
+    async fn report_together(&self, outcomes: Vec<(Incarnation, CaptureOutcome)>) -> Result<(), GroupError> {
+        if outcomes.len() < 2 || !self.cluster.is_upgraded() {
+            let reports =
+                outcomes.into_iter().map(|(incarnation, outcome)| self.report(incarnation, outcome));
+            return try_join_all(reports).await.map(drop);
+        }
+        let disks =
+            outcomes.into_iter().map(|(disk, outcome)| (disk.sandbox_id, self.placement(disk), outcome));
+        let report = RegionCommand::ReportRestorePoints { disks: disks.collect(), now_ms: now_ms() };
+        self.region.propose(report).await.map(drop)
     }
 
     async fn report(&self, incarnation: Incarnation, outcome: CaptureOutcome) -> Result<(), GroupError> {

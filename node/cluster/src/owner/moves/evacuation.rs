@@ -170,7 +170,7 @@ impl Mover {
         let incarnation = Incarnation { sandbox_id, generation: record.placement.generation };
         match self.owner.runner.release(incarnation, &policy, MigrationScope::Disk).await {
             Ok(Released { disk: Some(disk), taken_at_ms, .. }) => {
-                self.owner.captures.commit_restore_point(incarnation, disk, taken_at_ms).await;
+                self.owner.captures.commit_restore_points(vec![(incarnation, disk, taken_at_ms)]).await;
             }
             Ok(Released { disk: None, .. }) => {}
             Err(reason) => warn!(%sandbox_id, reason, "cannot save a disk before the shutdown"),

@@ -1,6 +1,7 @@
 //! Tests for checkpoint scheduling.
 
 use atoll_api::ids::OrganizationId;
+use atoll_api::sandbox::{RecordKind, VolumeMount};
 
 use super::*;
 use crate::assignment::{CheckpointPolicy, CheckpointTaken};
@@ -31,6 +32,7 @@ impl Harness {
             restore_point_ms: 0,
             format: atoll_runtime::LayerFormat::Patches,
             is_stale: false,
+            is_joint: true,
         };
         self.assignments.get_mut(&sandbox(number)).unwrap().checkpoint = Some(policy);
         self.sync()
@@ -288,4 +290,51 @@ fn a_request_gets_a_checkpoint_that_begins_after_it_and_is_reported_without_chan
     harness.complete_checkpoint(1, Ok(None));
     assert!(harness.reports().contains(&confirmation));
     assert_eq!(harness.operations(), Vec::<String>::new());
+}
+
+/// Starts the volume 1, the sandboxes 2 and 3 that write to it, and the sandbox 4 that only reads it.
+fn with_shared_volume() -> Harness {
+    let mut harness = Harness::new();
+    for number in 1..=4 {
+        let (name, path, sub_path) = Default::default();
+        let mount = VolumeMount { volume: sandbox(1), name, path, sub_path, read_only: number == 4 };
+        let kind =
+            if number == 1 { RecordKind::Volume } else { RecordKind::Sandbox { volumes: vec![mount] } };
+        harness.running(number);
+        Arc::make_mut(&mut harness.assignments.get_mut(&sandbox(number)).unwrap().spec).kind = kind;
+        harness.set_policy(number, Some(INTERVAL), Some(checkpoint(1)));
+    }
+    harness
+}
+
+#[test]
+fn a_volume_and_its_writers_are_checkpointed_and_reported_together() {
+    let mut harness = with_shared_volume();
+
+    harness.handle(Event::Save(incarnation(2, 1)));
+    assert_eq!(harness.operations(), ["Checkpoint g1"; 3]);
+    harness.complete_checkpoint(2, Ok(Some(checkpoint(2)))).complete_checkpoint(3, Ok(None));
+    harness.handle(Event::Save(incarnation(3, 1)));
+    assert_eq!((harness.operations(), harness.reports()), (vec![], vec![]), "the volume is still being read");
+
+    harness.complete_checkpoint(1, Ok(Some(checkpoint(3))));
+    let [ReportKind::CheckpointedJointly(reports)] = &harness.reports()[..] else {
+        panic!("no joint report")
+    };
+    assert!(reports.iter().map(|report| report.sandbox_id).eq([2, 1].map(sandbox)));
+    assert_eq!(harness.operations(), ["Checkpoint g1"; 3]);
+}
+
+#[test]
+fn a_writer_whose_checkpoint_has_failed_does_not_hold_up_the_others() {
+    let mut harness = with_shared_volume();
+    harness.handle(Event::Save(incarnation(2, 1))).operations();
+
+    harness.complete_checkpoint(3, Err(OperationError::Unreadable("too large".into())));
+    assert_eq!(harness.reports(), [ReportKind::CheckpointFailed { reason: "too large".into() }]);
+    harness.complete_checkpoint(1, Ok(None)).complete_checkpoint(2, Ok(Some(checkpoint(2))));
+    assert!(matches!(harness.reports()[..], [ReportKind::CheckpointedJointly(_)]));
+
+    harness.handle(Event::Save(incarnation(2, 1)));
+    assert_eq!(harness.operations(), ["Checkpoint g1"; 2]);
 }
