@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::{Instrument, Span};
 
-use crate::assignment::{Assignment, Report, ReportKind};
+use crate::assignment::{Assignments, Report, ReportKind};
 use crate::handle::{PREPARE_DEADLINE, RunnerConfig, RunnerStatus, remove_unused_mounts};
 use crate::last_boot::LastBoot;
 use crate::mount::Mounts;
@@ -24,7 +24,7 @@ use crate::reconcile::{
 };
 
 /// The desired assignments, or `None` until the node sends its first list.
-pub(crate) type AssignmentList = Option<Arc<Vec<Arc<Assignment>>>>;
+pub(crate) type AssignmentList = Option<Arc<Assignments>>;
 
 /// Capacity of the completion channel. Backpressure blocks the operation's task, never the actor.
 const EVENTS_MAX: usize = 256;
@@ -205,7 +205,7 @@ impl Actor {
                 changed.ok()?;
                 let assignments = self.inputs.assignments.borrow_and_update().clone();
                 Some(Wakeup::Core(match assignments {
-                    Some(assignments) => Event::Assignments(assignments.to_vec()),
+                    Some(assignments) => Event::Assignments(Arc::unwrap_or_clone(assignments)),
                     None => Event::Tick,
                 }))
             }

@@ -1,5 +1,6 @@
 //! Runtime-independent messages between the node and the runner.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -36,6 +37,20 @@ pub struct Assignment {
     /// Whether the sandbox keeps running and serving while this node is fenced.
     pub is_fence_exempt: bool,
     pub origin: Origin,
+}
+
+/// Everything that this node must keep.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Assignments {
+    pub placed: Vec<Arc<Assignment>>,
+    /// Sandboxes that have failed over. They are neither run nor removed, because their disks are not saved yet.
+    pub superseded: BTreeSet<Incarnation>,
+}
+
+impl From<Vec<Arc<Assignment>>> for Assignments {
+    fn from(placed: Vec<Arc<Assignment>>) -> Assignments {
+        Assignments { placed, superseded: BTreeSet::new() }
+    }
 }
 
 /// A request to save a disk as an image. The disk must be read after the request was made.

@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::actor::{Actor, AssignmentList, Inputs, MigrationRequest};
-use crate::assignment::{Assignment, CheckpointPolicy, CheckpointTaken, Report};
+use crate::assignment::{Assignments, CheckpointPolicy, CheckpointTaken, Report};
 use crate::dialing::{DialTargets, ReadyError};
 use crate::durations::OperationMetrics;
 use crate::last_boot::LastBoot;
@@ -123,7 +123,7 @@ pub enum MigrationScope {
 pub struct Released {
     /// `None` if nothing changed since the last checkpoint.
     pub disk: Option<CheckpointTaken>,
-    /// The memory image for [`Assignment::memory`].
+    /// The memory image for [`crate::Assignment::memory`].
     pub memory: Option<CommittedImage>,
     /// See [`crate::ReportKind::Checkpointed`].
     pub taken_at_ms: u64,
@@ -254,8 +254,30 @@ pub struct RunnerHandle {
 impl RunnerHandle {
     /// Sets the list of all sandboxes that are placed on this node. Only call it once the node's replica has caught up,
     /// because sandboxes that are not on the list are destroyed. Never blocks; the newest list wins.
-    pub fn set_assignments(&self, assignments: Vec<Arc<Assignment>>) {
-        self.assignments.send_replace(Some(Arc::new(assignments)));
+    pub fn set_assignments(&self, assignments: impl Into<Assignments>) {
+        self.assignments.send_replace(Some(Arc::new(assignments.into())));
+    }
+
+    /// Returns the latest [`Assignments::superseded`].
+    pub fn superseded(&self) -> BTreeSet<Incarnation> {
+        self.assignments.borrow().as_ref().map(|all| all.superseded.clone()).unwrap_or_default()
+    }
+
+    /// Saves the disk of a superseded sandbox, unless it is gone or has not changed since `policy.last`. The error is
+    /// user-facing.
+    pub async fn save_superseded(
+        &self,
+        incarnation: Incarnation,
+        policy: &CheckpointPolicy,
+    ) -> Result<Option<CheckpointTaken>, String> {
+        // It is usually frozen already, unless the runner was down when its lease expired.
+        match self.runtime.pause(incarnation).await {
+            Ok(()) | Err(RuntimeError::NotRunning) => {}
+            Err(RuntimeError::NotFound) => return Ok(None),
+            Err(error) => return Err(error.to_string()),
+        }
+        let saved = self.operations.checkpoint(incarnation, policy, Quiesce::Already).await;
+        saved.map_err(|error| format!("its disk could not be read: {error:?}"))
     }
 
     /// Grants a lease for `ttl`, or indefinitely if it is `None`. On expiry, all sandboxes except `exempt`

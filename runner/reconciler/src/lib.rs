@@ -28,7 +28,8 @@ mod reconcile;
 mod saved_daemon;
 
 pub use assignment::{
-    Assignment, CaptureRequest, Captured, CheckpointPolicy, CheckpointTaken, Origin, Report, ReportKind,
+    Assignment, Assignments, CaptureRequest, Captured, CheckpointPolicy, CheckpointTaken, Origin, Report,
+    ReportKind,
 };
 pub use dialing::ReadyError;
 pub use durations::OperationMetrics;

@@ -14,7 +14,7 @@ use atoll_api::sandbox::{Desired, Phase};
 use atoll_api::termination::{DISK_GONE, FailureCause, TerminationReason};
 use atoll_runtime::{Exit, Found, FoundState, Incarnation};
 
-use crate::assignment::Assignment;
+use crate::assignment::{Assignment, Assignments};
 
 mod capture_turns;
 mod capturing;
@@ -61,6 +61,8 @@ pub struct Reconciler {
     fenced: bool,
     /// See [`Event::Migrating`].
     migrating: BTreeSet<Incarnation>,
+    /// See [`Assignments::superseded`].
+    superseded: BTreeSet<Incarnation>,
     /// Set while a listing is in flight. Its result is stale for slots that were touched after it began.
     listing: Option<Listing>,
     next_list_at: Instant,
@@ -95,6 +97,7 @@ impl Reconciler {
             next_operation_id: 1,
             fenced: false,
             migrating: BTreeSet::new(),
+            superseded: BTreeSet::new(),
             listing: None,
             next_list_at: now + LIST_INTERVAL,
         };
@@ -311,10 +314,11 @@ impl Reconciler {
         self.fenced = fenced;
     }
 
-    fn set_assignments(&mut self, assignments: Vec<Arc<Assignment>>, now: Instant) {
+    fn set_assignments(&mut self, Assignments { placed, superseded }: Assignments, now: Instant) {
+        self.superseded = superseded;
         let first = self.assignments.is_none();
         let mut before = self.assignments.take().unwrap_or_default().into_iter().peekable();
-        let desired: BTreeMap<_, _> = assignments.into_iter().map(|a| (a.sandbox_id, a)).collect();
+        let desired: BTreeMap<_, _> = placed.into_iter().map(|a| (a.sandbox_id, a)).collect();
         // Merge the two sorted lists.
         for (sandbox_id, assignment) in &desired {
             while let Some((removed, _)) = before.next_if(|(previous, _)| previous < sandbox_id) {

@@ -102,7 +102,7 @@ impl Harness {
     }
 
     pub fn sync(&self) {
-        self.runner.set_assignments(self.assignments.values().cloned().map(Arc::new).collect());
+        self.runner.set_assignments(Vec::from_iter(self.assignments.values().cloned().map(Arc::new)));
     }
 
     /// Applies reports as the node would, until a report for the sandbox's latest desired state matches

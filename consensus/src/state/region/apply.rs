@@ -55,6 +55,10 @@ impl RegionState {
             PlaceSandbox { sandbox_id, placement, now_ms } => {
                 self.place_sandbox(sandbox_id, placement, now_ms)
             }
+            FailOver { sandbox_id, placement, now_ms } => self.fail_over(sandbox_id, placement, now_ms),
+            ReportSuperseded { sandbox_id, placement, outcome, now_ms } => {
+                self.report_superseded(sandbox_id, placement, outcome, now_ms)
+            }
             SetDesired { sandbox_id, desired, now_ms, reason } => {
                 self.set_desired(sandbox_id, desired, now_ms, None, reason)
             }

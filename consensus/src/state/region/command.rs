@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     BucketUpdate, BuildOutcome, CaptureKind, CaptureOutcome, DefaultQuota, ForkBatch, ForkSource,
     HistoryCommand, IdempotencyKey, Issuer, MemoryOutcome, MemoryPolicy, Move, NodeHealth, QuotaChange,
-    RemovalLock, ReservedNames, SavedDisk, Timeout, TimeoutChange,
+    RemovalLock, ReservedNames, SavedDisk, SupersededOutcome, Timeout, TimeoutChange,
 };
 use crate::state::outbox::OutboxCommand;
 
@@ -106,6 +106,20 @@ pub enum RegionCommand {
     PlaceSandbox {
         sandbox_id: SandboxId,
         placement: Placement,
+        now_ms: u64,
+    },
+    /// Like `PlaceSandbox`, and remembers the disk on the lost node until `ReportSuperseded`. Requires
+    /// [`ClusterState::is_upgraded`](crate::state::cluster::ClusterState::is_upgraded).
+    FailOver {
+        sandbox_id: SandboxId,
+        placement: Placement,
+        now_ms: u64,
+    },
+    /// Records what the node of an earlier `placement` has done with the disk that a `FailOver` left there.
+    ReportSuperseded {
+        sandbox_id: SandboxId,
+        placement: Placement,
+        outcome: SupersededOutcome,
         now_ms: u64,
     },
     /// Sets the desired state. Except for `Deleted`, the phase changes immediately, for example to Starting

@@ -45,7 +45,7 @@ impl RegionState {
     }
 
     /// Returns whether an operator has removed the node, so that it can never return.
-    fn is_given_up(&self, node_id: &NodeId) -> bool {
+    pub(super) fn is_given_up(&self, node_id: &NodeId) -> bool {
         self.nodes.get(node_id).is_some_and(|node| node.is_given_up)
     }
 }

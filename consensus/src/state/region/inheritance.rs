@@ -117,6 +117,7 @@ impl SandboxRecord {
             snapshot_taken: _,
             archive_failure: _,
             history: _,
+            superseded: _,
             // Valid for one placement.
             frozen_at: _,
             ahead_at: _,

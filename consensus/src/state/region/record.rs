@@ -10,7 +10,8 @@ use atoll_api::tokens::TokenHash;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    CapturePurpose, Disk, History, IdempotencyKey, Intervals, SavedDisk, SnapshotTaken, Waiting, Warm,
+    CapturePurpose, Disk, History, IdempotencyKey, Intervals, SavedDisk, SnapshotTaken, SupersededDisk,
+    Waiting, Warm,
 };
 
 mod stored;
@@ -88,6 +89,8 @@ pub struct Storage {
     /// The latest restart from a restore point after the loss of a node. No decision of the state machine depends on
     /// it.
     pub failover: Option<Failover>,
+    /// The disks that failovers have left on nodes that may return, oldest first.
+    pub superseded: Vec<SupersededDisk>,
     /// The memory image to resume from after a move, a fork or a create from a snapshot. Cleared once the sandbox runs.
     pub memory: Option<ImageRef>,
     /// Pending requests to save the disk as an image, by sequence number.

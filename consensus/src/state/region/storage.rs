@@ -6,4 +6,5 @@ pub(super) mod failover;
 pub(super) mod fork_batch;
 pub(super) mod history;
 pub(super) mod history_size;
+pub(super) mod superseded;
 pub(super) mod volumes;

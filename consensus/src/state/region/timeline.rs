@@ -86,6 +86,11 @@ pub enum EventKind {
         to: Option<NodeId>,
         lost_ms: Option<(u64, u64)>,
     },
+    /// A node has returned with changes that a failover lost, and has saved them as a checkpoint.
+    ChangesKept {
+        from: NodeId,
+        checkpoint: String,
+    },
     SaveFailed {
         detail: String,
     },
@@ -212,9 +217,14 @@ impl RegionState {
         if let Some(record) = self.sandboxes.get(&sandbox_id)
             && let Some((failed, reason)) = &record.storage.history.failure
             && *failed == id
-            && self.timelines.covers(record)
         {
-            let kind = EventKind::SaveFailed { detail: shorten(reason) };
+            self.record_event(sandbox_id, EventKind::SaveFailed { detail: shorten(reason) }, now_ms);
+        }
+    }
+
+    /// Records an event that no change of the record shows.
+    pub(super) fn record_event(&mut self, sandbox_id: SandboxId, kind: EventKind, now_ms: u64) {
+        if self.sandboxes.get(&sandbox_id).is_some_and(|record| self.timelines.covers(record)) {
             self.timelines.live.entry(sandbox_id).or_default().add(now_ms, kind);
         }
     }

@@ -248,6 +248,13 @@ impl RegionController {
             commands.extend(plan_expiry(state, &clock));
             commands
         });
+        if self.cluster.is_upgraded() {
+            for command in &mut commands {
+                if let RegionCommand::PlaceSandbox { sandbox_id, placement, now_ms } = *command {
+                    *command = RegionCommand::FailOver { sandbox_id, placement, now_ms };
+                }
+            }
+        }
         // A token that expires with its key must stay until `EndAccess` has closed its connections and cookies.
         commands.retain(|command| match command {
             RegionCommand::ExpireTokens { now_ms } => self.revoked_issuers(*now_ms).is_empty(),

@@ -10,9 +10,9 @@ use atoll_api::egress::EgressPolicy;
 use atoll_api::ids::{Generation, OrganizationId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase};
 use atoll_consensus::state::cluster::UnknownOrganization;
-use atoll_consensus::state::region::{ChangeCursor, RegionState, SandboxRecord, Warm};
-use atoll_reconciler::{Assignment, CaptureRequest, CheckpointPolicy, CheckpointTaken, Origin};
-use atoll_runtime::{CommittedImage, LayerFormat};
+use atoll_consensus::state::region::{ChangeCursor, RegionState, SandboxRecord, SavedDisk, Warm};
+use atoll_reconciler::{Assignment, Assignments, CaptureRequest, CheckpointPolicy, CheckpointTaken, Origin};
+use atoll_runtime::{CommittedImage, Incarnation, LayerFormat};
 use atoll_store::names::image_name;
 use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
@@ -34,6 +34,16 @@ struct AssignmentCache {
     assignments: BTreeMap<SandboxId, Arc<Assignment>>,
     /// Sandboxes whose assignment also depends on volumes, buckets or secrets.
     dependent: BTreeSet<SandboxId>,
+    /// See [`Assignments::superseded`].
+    superseded: BTreeMap<SandboxId, Generation>,
+}
+
+impl AssignmentCache {
+    fn all(&self) -> Assignments {
+        let superseded =
+            self.superseded.iter().map(|(&sandbox_id, &generation)| Incarnation { sandbox_id, generation });
+        Assignments { placed: self.assignments.values().cloned().collect(), superseded: superseded.collect() }
+    }
 }
 
 impl Owner {
@@ -66,7 +76,7 @@ impl Owner {
                 }
                 changes.borrow_and_update();
                 if self.refresh(&mut cache) == Some(true) {
-                    self.runner.set_assignments(cache.assignments.values().cloned().collect());
+                    self.runner.set_assignments(cache.all());
                 }
             }
         })
@@ -74,16 +84,16 @@ impl Owner {
 
     /// Returns all assignments, or `None` until the replica is initialized. An empty list would make the
     /// runner remove every sandbox.
-    pub(super) fn desired_assignments(&self) -> Option<Vec<Arc<Assignment>>> {
+    pub(super) fn desired_assignments(&self) -> Option<Assignments> {
         let mut cache = AssignmentCache::default();
         self.refresh(&mut cache)?;
-        Some(cache.assignments.into_values().collect())
+        Some(cache.all())
     }
 
     /// Updates the cache and returns whether it changed. See [`Owner::desired_assignments`] for the meaning
     /// of `None`.
     fn refresh(&self, cache: &mut AssignmentCache) -> Option<bool> {
-        let mut specs = self.specs.lock();
+        let (mut specs, superseded_before) = (self.specs.lock(), cache.superseded.clone());
         let (updates, is_full_resync) = self.region.read(|state| {
             state.ordinal?;
             // A node that the region does not know yet owns nothing, but must not remove its sandboxes for that reason.
@@ -92,13 +102,22 @@ impl Owner {
             let is_full_resync =
                 state.changed_since(&cache.seen).map(|changed| ids.extend(changed)).is_none();
             if is_full_resync {
-                ids.extend(cache.assignments.keys());
+                ids.extend(cache.assignments.keys().chain(cache.superseded.keys()));
+                let superseded =
+                    state.sandboxes.iter().filter(|(_, record)| record.superseded_on(self.me).is_some());
+                ids.extend(superseded.map(|(sandbox_id, _)| sandbox_id));
                 ids.extend(state.assignments(self.me).map(|(sandbox_id, _)| sandbox_id));
             }
             cache.seen = state.change_cursor();
             let is_local = |record: &&SandboxRecord| record.has_node() && record.placement.node_id == self.me;
             let compute = |sandbox_id: SandboxId| {
-                let record = state.sandboxes.get(&sandbox_id).filter(is_local);
+                let record = state.sandboxes.get(&sandbox_id);
+                let superseded = record.and_then(|record| record.superseded_on(self.me));
+                match superseded {
+                    Some(disk) => cache.superseded.insert(sandbox_id, disk.placement.generation),
+                    None => cache.superseded.remove(&sandbox_id),
+                };
+                let record = record.filter(is_local);
                 cache.dependent.extend(record.filter(|record| is_dependent(record)).map(|_| sandbox_id));
                 let record = record.filter(|record| is_ready(state, record));
                 (
@@ -116,7 +135,8 @@ impl Owner {
         }
         // Credentials are added afterwards, to avoid reading the cluster state while holding the region's
         // lock.
-        let (mut with_secrets, mut has_changes) = (BTreeSet::new(), is_full_resync);
+        let (mut with_secrets, mut has_changes) =
+            (BTreeSet::new(), is_full_resync || cache.superseded != superseded_before);
         for (sandbox_id, assignment) in updates {
             self.egress_policies.publish(sandbox_id);
             let assignment = assignment
@@ -256,9 +276,13 @@ fn is_new(Assignment { generation, phase, desired, .. }: &Assignment) -> bool {
 
 /// Returns the recorded restore point, if it was taken from the sandbox's current disk.
 fn last_checkpoint(record: &SandboxRecord) -> Option<CheckpointTaken> {
-    let checkpoint = record.storage.last_restore_point.as_ref()?;
-    let image = CommittedImage { reference: checkpoint.image.clone(), bytes: checkpoint.bytes };
-    Some(CheckpointTaken { image, mark: checkpoint.mark? })
+    as_checkpoint(record.storage.last_restore_point.as_ref()?)
+}
+
+/// Returns `None` for an image that the node did not take from its own disk.
+pub(super) fn as_checkpoint(saved: &SavedDisk) -> Option<CheckpointTaken> {
+    let image = CommittedImage { reference: saved.image.clone(), bytes: saved.bytes };
+    Some(CheckpointTaken { image, mark: saved.mark? })
 }
 
 pub(super) fn restore_point_ms(record: &SandboxRecord) -> u64 {

@@ -4,6 +4,7 @@
 mod requested;
 mod restore_point;
 mod snapshots;
+mod superseded;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

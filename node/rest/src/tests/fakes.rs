@@ -172,6 +172,7 @@ pub fn healthy_sandboxes(op: &RegionOp) -> Result<OpResponse, OpError> {
                     disk: checkpoint(),
                     memory: None,
                     layers: Vec::new(),
+                    expires_at_ms: None,
                 })))
             }
             DiskOp::DiffCheckpoints(_) => {

@@ -7,7 +7,7 @@ use atoll_api::ids::ImageRef;
 use atoll_api::runner::RunnerSpec;
 use atoll_runtime::{Exit, Found, Incarnation};
 
-use crate::assignment::{Assignment, CaptureRequest, Captured, CheckpointPolicy, CheckpointTaken, Report};
+use crate::assignment::{Assignments, CaptureRequest, Captured, CheckpointPolicy, CheckpointTaken, Report};
 
 /// Timeout from the first create or start for a desired state until the daemon's hello, without time in the queue.
 pub const LAUNCH_DEADLINE: Duration = Duration::from_secs(30);
@@ -51,7 +51,7 @@ pub const LIST_INTERVAL: Duration = Duration::from_secs(30);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
     /// The complete list of sandboxes assigned to this node.
-    Assignments(Vec<Arc<Assignment>>),
+    Assignments(Assignments),
     Completed {
         operation_id: OperationId,
         result: Result<(), OperationError>,

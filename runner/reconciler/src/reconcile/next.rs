@@ -55,7 +55,7 @@ pub(super) enum Goal {
     /// Removed from this node, but not deleted.
     Archived,
     Gone,
-    /// Do nothing: the sandbox is newer than the node's replica, is migrating, or could not be paused.
+    /// Do nothing: the sandbox is newer than the node's replica, is migrating or superseded, or could not be paused.
     AsIs,
 }
 
@@ -294,6 +294,9 @@ impl Reconciler {
     }
 
     pub(super) fn goal(&self, incarnation: Incarnation, slot: &Slot) -> Goal {
+        if self.superseded.contains(&incarnation) {
+            return Goal::AsIs;
+        }
         let Some(assignment) =
             self.assignments.as_ref().and_then(|assignments| assignments.get(&incarnation.sandbox_id))
         else {

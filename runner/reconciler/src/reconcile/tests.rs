@@ -101,7 +101,9 @@ impl Harness {
     }
 
     fn sync(&mut self) -> &mut Harness {
-        self.handle(Event::Assignments(self.assignments.values().cloned().map(Arc::new).collect()))
+        self.handle(Event::Assignments(
+            Vec::from_iter(self.assignments.values().cloned().map(Arc::new)).into(),
+        ))
     }
 
     fn assign(&mut self, number: u8, generation: u64, desired: Desired, phase: Phase) -> &mut Harness {

@@ -14,7 +14,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::state::region::{
     Access, CapturePurpose, Disk, Failover, History, IdempotencyKey, Intervals, Origin, Resize,
-    RestorePointFailure, SandboxRecord, SavedDisk, SnapshotTaken, Storage, Timeout, Waiting, Warm,
+    RestorePointFailure, SandboxRecord, SavedDisk, SnapshotTaken, Storage, SupersededDisk, Timeout, Waiting,
+    Warm,
 };
 
 #[derive(Serialize, Deserialize)]
@@ -99,6 +100,8 @@ pub(super) struct StoredRecord {
     is_unsaved: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     ahead_at: Option<Placement>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    superseded: Vec<SupersededDisk>,
     #[serde(default, skip_serializing_if = "History::is_empty")]
     history: History,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -138,6 +141,7 @@ impl From<SandboxRecord> for StoredRecord {
             failover: record.storage.failover,
             is_unsaved: record.storage.is_unsaved,
             ahead_at: record.storage.ahead_at,
+            superseded: record.storage.superseded,
             history: record.storage.history,
             checkpoint_failure: record.storage.restore_point_failure,
             parent: record.origin.parent,
@@ -211,6 +215,7 @@ impl From<StoredRecord> for SandboxRecord {
                 failover: stored.failover,
                 is_unsaved: stored.is_unsaved,
                 ahead_at: stored.ahead_at,
+                superseded: stored.superseded,
                 history: stored.history,
                 restore_point_failure: stored.checkpoint_failure,
                 memory: stored.memory,

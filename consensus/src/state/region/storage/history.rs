@@ -55,6 +55,9 @@ pub struct HistoryEntry {
     /// The layers of the disk and the memory that count toward the size limit.
     #[serde(default)]
     pub layers: Vec<RetainedLayer>,
+    /// When the region deletes it. Set only for the checkpoint of a superseded disk.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expires_at_ms: Option<u64>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -120,7 +123,7 @@ impl History {
     /// Returns the checkpoint that the live disk is compared with by default: the last one that a user has created or
     /// restored. Automatic checkpoints come last, because they follow the disk within seconds.
     pub fn baseline(&self) -> Option<&HistoryEntry> {
-        let manual = self.entries.iter().rfind(|entry| !entry.is_automatic);
+        let manual = self.entries.iter().rfind(|entry| !entry.is_automatic && entry.expires_at_ms.is_none());
         let is_newer =
             |rollback: &&Rollback| manual.is_none_or(|entry| entry.disk.taken_at_ms <= rollback.at_ms);
         let restored =
@@ -272,7 +275,8 @@ impl SandboxRecord {
         let budget = budget.map_err(|rejection| rejection.to_string());
         match captured_images(id, policy, report).and_then(|images| budget.map(|budget| (images, budget))) {
             Ok(((disk, memory), budget)) => {
-                let entry = HistoryEntry { id, name, is_automatic: false, disk, memory, layers };
+                let entry =
+                    HistoryEntry { id, name, is_automatic: false, disk, memory, layers, expires_at_ms: None };
                 self.add_to_history(entry, &budget);
             }
             Err(reason) => self.storage.history.failure = Some((id, reason)),
@@ -293,7 +297,15 @@ impl SandboxRecord {
         let disk = pruned.unwrap_or_else(|| last.clone());
         if !self.storage.history.entries.iter().any(|entry| entry.id == id || entry.disk.image == disk.image)
         {
-            let entry = HistoryEntry { id, name: None, is_automatic: true, disk, memory: None, layers };
+            let entry = HistoryEntry {
+                id,
+                name: None,
+                is_automatic: true,
+                disk,
+                memory: None,
+                layers,
+                expires_at_ms: None,
+            };
             self.add_to_history(entry, budget);
         }
     }
@@ -421,6 +433,36 @@ impl RegionState {
         Ok(())
     }
 
+    pub(super) fn add_expiring_checkpoint(
+        &mut self,
+        sandbox_id: SandboxId,
+        id: CheckpointId,
+        name: String,
+        disk: SavedDisk,
+        layers: Vec<RetainedLayer>,
+        expires_at_ms: u64,
+    ) -> ApplyResult {
+        let (name, expires_at_ms) = (Some(name), Some(expires_at_ms));
+        if is_new_checkpoint(self.live_record(sandbox_id)?, id, &name)? {
+            let budget = self.check_history_size(sandbox_id, &layers)?;
+            let entry =
+                HistoryEntry { id, name, is_automatic: false, disk, memory: None, layers, expires_at_ms };
+            self.update_record(sandbox_id, |record| record.add_to_history(entry, &budget));
+        }
+        Ok(())
+    }
+
+    /// Returns the checkpoints whose retention has ended.
+    pub fn expired_checkpoints(&self, now_ms: u64) -> impl Iterator<Item = (SandboxId, CheckpointId)> {
+        let live = self.sandboxes.iter().filter(|(_, record)| record.desired != Desired::Deleted);
+        live.flat_map(move |(sandbox_id, record)| {
+            let entries = record.storage.history.entries.iter();
+            let expired =
+                entries.filter(move |entry| entry.expires_at_ms.is_some_and(|at_ms| at_ms <= now_ms));
+            expired.map(|entry| (*sandbox_id, entry.id))
+        })
+    }
+
     /// Adds a manual checkpoint from an existing image.
     fn add_checkpoint(
         &mut self,
@@ -433,7 +475,8 @@ impl RegionState {
     ) -> ApplyResult {
         let budget = self.check_history_size(sandbox_id, &layers)?;
         let disk = SavedDisk { taken_at_ms: now_ms, ..disk };
-        let entry = HistoryEntry { id, name, is_automatic: false, disk, memory: None, layers };
+        let entry =
+            HistoryEntry { id, name, is_automatic: false, disk, memory: None, layers, expires_at_ms: None };
         self.update_record(sandbox_id, |record| record.add_to_history(entry, &budget));
         Ok(())
     }

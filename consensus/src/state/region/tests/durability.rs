@@ -1,11 +1,13 @@
 //! Tests for checkpoints, failover and restores.
 
 use atoll_api::durability::{ON_NODE_LOSS, ON_PARTITION, SAVE_BEFORE_REPLY};
+use atoll_api::ids::CheckpointId;
 use atoll_api::sandbox::{Desired, Phase};
 
 use super::world::*;
 use crate::state::region::{
     CaptureKind, CaptureOutcome, Disk, FencePromise, NodeHealth, RegionCommand, RegionRejection, SavedDisk,
+    SupersededDisk, SupersededOutcome,
 };
 
 pub(crate) fn report_checkpoint(n: u8, owner: (u64, u64), checkpoint: SavedDisk) -> RegionCommand {
@@ -490,4 +492,30 @@ fn a_failover_emits_one_event_with_its_checkpoint() {
     let events = super::events::events(&world.state, 1).into_iter();
     let images: Vec<_> = events.filter_map(|(_, change)| Some(change.failover?.checkpoint_image)).collect();
     assert_eq!(images, [held_by(&[1, 2]).image]);
+}
+
+#[test]
+fn a_superseded_disk_is_awaited_until_its_node_reports_it_and_its_checkpoint_expires() {
+    let (sandbox_id, id, node) = (sandbox_id(1), CheckpointId(uuid::Uuid::nil()), at(1, 1).node_id);
+    let mut world = World::with_nodes(3).running(1, 1);
+    world.accept(report_checkpoint(1, (1, 1), held_by(&[1, 2])));
+    world.accept(set_health(1, NodeHealth::Down));
+    let disk = world.record(1).restore_point().unwrap().clone();
+    let outcome = SupersededOutcome::Saved { id, disk: Box::new(disk.clone()), layers: Vec::new() };
+
+    for _ in 0..2 {
+        world.accept(RegionCommand::FailOver { sandbox_id, placement: at(2, 2), now_ms: 0 });
+        let expected = SupersededDisk { placement: at(1, 1), restore_point: Some(disk.clone()) };
+        assert_eq!(world.record(1).storage.superseded, [expected]);
+    }
+    for _ in 0..2 {
+        let (placement, outcome) = (at(1, 1), outcome.clone());
+        world.accept(RegionCommand::ReportSuperseded { sandbox_id, placement, outcome, now_ms: 0 });
+        assert!(world.record(1).superseded_on(node).is_none());
+        assert_eq!(world.record(1).storage.history.entries.len(), 1);
+    }
+
+    let week_ms = 7 * 24 * 3600 * 1000;
+    assert_eq!(world.state.expired_checkpoints(week_ms - 1).count(), 0);
+    assert!(world.state.expired_checkpoints(week_ms).eq([(sandbox_id, id)]));
 }

@@ -135,6 +135,8 @@ fn any_command() -> impl Strategy<Value = RegionCommand> {
             .prop_map(|(sandbox_id, sandbox, now_ms)| CreateSandbox { sandbox_id, sandbox, now_ms }),
         4 => (a_sandbox(), a_placement(), a_time())
             .prop_map(|(sandbox_id, placement, now_ms)| PlaceSandbox { sandbox_id, placement, now_ms }),
+        2 => (a_sandbox(), a_placement(), a_time())
+            .prop_map(|(sandbox_id, placement, now_ms)| FailOver { sandbox_id, placement, now_ms }),
         8 => (a_sandbox(), a_desired(), a_time())
             .prop_map(|(sandbox_id, desired, now_ms)| SetDesired { sandbox_id, desired, now_ms, reason: None }),
         8 => (a_sandbox(), a_placement(), 0..4u64, a_phase(), a_time()).prop_map(
@@ -293,6 +295,7 @@ impl Step {
         }
         match &mut command {
             RegionCommand::PlaceSandbox { sandbox_id, placement, .. }
+            | RegionCommand::FailOver { sandbox_id, placement, .. }
             | RegionCommand::UnarchiveSandbox { sandbox_id, placement, .. } => {
                 if let Some(record) = state.sandboxes.get(sandbox_id) {
                     placement.generation = record.placement.generation.next();

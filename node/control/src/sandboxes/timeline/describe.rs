@@ -4,7 +4,7 @@ use atoll_api::ids::NodeId;
 use atoll_api::incidents::IncidentKind;
 use atoll_api::termination::TerminationReason;
 use atoll_api_rest::{TimelineEvent, Timestamp};
-use atoll_consensus::state::region::{EventKind, TimelineEntry};
+use atoll_consensus::state::region::{EventKind, SUPERSEDED_RETENTION_DAYS, TimelineEntry};
 
 pub(super) fn describe(entry: &TimelineEntry, name: &dyn Fn(NodeId) -> String) -> TimelineEvent {
     let normal = |kind: &str, message: String| TimelineEvent {
@@ -55,6 +55,13 @@ pub(super) fn describe(entry: &TimelineEntry, name: &dyn Fn(NodeId) -> String) -
                 ..warning("failed_over", format!("{action}; {}", loss(*lost_ms)))
             }
         }
+        EventKind::ChangesKept { from, checkpoint } => normal(
+            "changes_kept",
+            format!(
+                "Kept the newer files from {} as checkpoint {checkpoint}, for {SUPERSEDED_RETENTION_DAYS} days",
+                name(*from)
+            ),
+        ),
         EventKind::SaveFailed { detail } => warning("save_failed", format!("Cannot save the disk: {detail}")),
         EventKind::Incident(incident) => {
             let (kind, message) = describe_incident(incident);
@@ -94,6 +101,7 @@ fn node(kind: &EventKind) -> Option<NodeId> {
         EventKind::Started(node)
         | EventKind::NodeLost(node)
         | EventKind::NodeReturned(node)
+        | EventKind::ChangesKept { from: node, .. }
         | EventKind::Moved { to: node, .. } => Some(*node),
         EventKind::FailedOver { to, .. } => *to,
         _ => None,

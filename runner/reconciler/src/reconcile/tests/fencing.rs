@@ -158,3 +158,16 @@ fn paused_sandbox_stays_paused_after_fence() {
 
     assert_eq!(harness.operations(), Vec::<String>::new());
 }
+
+#[test]
+fn a_superseded_sandbox_is_neither_resumed_nor_removed_until_it_is_released() {
+    let mut harness = Harness::new();
+    harness.running(1).handle(Event::Fenced(true));
+
+    let superseded = [incarnation(1, 1)].into();
+    harness.handle(Event::Assignments(Assignments { placed: Vec::new(), superseded }));
+    harness.handle(Event::Fenced(false)).advance(2 * ORPHAN_GRACE);
+    assert_eq!(harness.operations(), Vec::<String>::new());
+
+    assert_eq!(harness.unassign(1).operations(), ["Remove g1"]);
+}
