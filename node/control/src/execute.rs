@@ -71,9 +71,7 @@ impl RegionHandler {
                 ops::GetTimeline::reply(Box::pin(self.timeline(caller, &sandbox)).await?)
             }
             SandboxOp::Resize(resize) => ops::Resize::reply(self.resize(caller, resize).await?),
-            SandboxOp::Recover(ops::Recover { sandbox, skip_start }) => {
-                ops::Recover::reply(self.recover(caller, sandbox, skip_start).await?)
-            }
+            SandboxOp::Recover(op) => ops::Recover::reply(self.recover(caller, op).await?),
             SandboxOp::Metrics(ops::Metrics { sandbox }) => {
                 ops::Metrics::reply(self.daemons.metrics(caller, &sandbox).await?)
             }

@@ -7,8 +7,8 @@ use atoll_api::sandbox::{Desired, Phase, Resources};
 use atoll_common::clock::now_ms;
 use atoll_consensus::state::region::{NodeUsage, RegionCommand};
 use atoll_ops::public_state::is_recoverable;
-use atoll_ops::regional::Resize;
-use atoll_ops::{OpError, SandboxReference, SandboxView};
+use atoll_ops::regional::{Recover, Resize};
+use atoll_ops::{OpError, SandboxView};
 use tracing::info;
 
 use crate::plane::not_found;
@@ -60,10 +60,14 @@ impl RegionHandler {
     pub(crate) async fn recover(
         &self,
         caller: &Caller,
-        sandbox: SandboxReference,
-        skip_start: bool,
+        Recover { sandbox, skip_start, force }: Recover,
     ) -> Result<SandboxView, OpError> {
         let view = self.find_latest(caller, &sandbox).await?;
+        if force {
+            for command in self.group.read(|state| state.accept_loss(view.sandbox_id, &view.record)) {
+                self.propose(command).await?;
+            }
+        }
         let has_failed = matches!(view.record.phase, Phase::Failed { .. });
         if has_failed && !is_recoverable(&view.record) {
             return Err(OpError::Conflict(

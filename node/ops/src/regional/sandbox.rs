@@ -27,8 +27,14 @@ regional_operations! {
             memory_gib: Option<u32>,
             disk_gib: Option<u32>,
         } -> SandboxView,
-        /// Starts a failed sandbox again with its own disk. With `skip_start` it is left stopped.
-        Recover { sandbox: SandboxReference, skip_start: bool } -> SandboxView,
+        /// Starts a failed sandbox again with its own disk. With `skip_start` it is left stopped. With `force`, a
+        /// sandbox that waits for its lost node restarts without its latest changes, and so do its volumes.
+        Recover {
+            sandbox: SandboxReference,
+            skip_start: bool,
+            #[serde(default)]
+            force: bool,
+        } -> SandboxView,
         /// Records that the sandbox is in use.
         Touch { sandbox: SandboxReference } -> (),
         /// Returns the sandbox's current and recent resource usage.

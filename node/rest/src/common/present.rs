@@ -58,8 +58,10 @@ fn backup(record: &SandboxRecord) -> (&'static str, Option<&SavedDisk>) {
 const FROZEN_FOR_DISK: &str = "the sandbox is frozen, because its node is almost out of disk space; it resumes when \
                                the node has 1 GiB free, so delete sandboxes or snapshots, or enlarge the node's disk";
 const AHEAD: &str = "the sandbox's node was lost with changes that have no replica; the sandbox resumes when the node \
-                     returns. To restart it from its restore point and lose those changes, set the label \
-                     atoll/save-before-reply=false";
+                     returns. To restart it from its restore point and lose those changes, run \
+                     `atoll api -X POST 'sandbox/SANDBOX/recover?force=true'`";
+const VOLUME_AHEAD: &str = "its node was lost with changes that have no replica. To lose those changes instead of waiting, \
+                            run `atoll api -X POST 'sandbox/SANDBOX/recover?force=true'` for a sandbox that mounts it";
 const FAILING_OVER: &str = "the sandbox's node was lost; the sandbox restarts from its restore point as soon as another node has capacity";
 
 /// Removes the values of variables and the proxy's credentials, unless the caller could read them inside the sandbox.
@@ -105,7 +107,7 @@ pub(crate) fn sandbox_for(
         Phase::Lost => (
             Some(
                 "the sandbox's node was lost and cannot be reached; the sandbox resumes when the node returns, or \
-                 restarts elsewhere if it has a restore point"
+                 restarts elsewhere if it and its volumes have current restore points"
                     .to_owned(),
             ),
             Some(true),
@@ -222,6 +224,7 @@ pub(crate) fn volume(VolumeView { disk, used_bytes }: VolumeView) -> VolumeDto {
             failure.map(|failure| format!("the disk cannot be saved: {}", failure.reason))
         }
         Phase::Failed { reason } => Some(failure_message(&record, reason)),
+        Phase::Lost if record.withholds_failover() => Some(VOLUME_AHEAD.to_owned()),
         _ => Some("its node cannot be reached, and no other node has its files".to_owned()),
     };
     VolumeDto {

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use atoll_api::ids::NodeId;
+use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase};
 use atoll_api::termination::FailureCause;
 
 use crate::state::region::{
-    BUCKET_LAG_MS_MAX, BucketCopy, Disk, Failover, NodeHealth, RegionState, SandboxRecord, SavedDisk,
+    BUCKET_LAG_MS_MAX, BucketCopy, Disk, Failover, NodeHealth, RegionCommand, RegionState, SandboxRecord,
+    SavedDisk,
 };
 
 impl SandboxRecord {
@@ -68,9 +69,32 @@ impl RegionState {
     pub fn may_return(&self, record: &SandboxRecord) -> bool {
         let was_rescheduled = matches!(record.phase, Phase::Pending | Phase::Starting)
             && record.storage.last_restore_point.as_ref().is_some_and(|saved| saved.mark.is_none());
-        let may_fail_over =
-            matches!(record.phase, Phase::Running | Phase::Lost) && self.can_fail_over(record);
+        let may_fail_over = matches!(record.phase, Phase::Running | Phase::Lost)
+            && self.can_fail_over(record)
+            && !self.awaits_volume(record);
         record.desired == Desired::Running && (was_rescheduled || may_fail_over)
+    }
+
+    /// Returns whether a volume of the sandbox waits for its lost node, because it is ahead of its restore point.
+    fn awaits_volume(&self, record: &SandboxRecord) -> bool {
+        let mut volumes =
+            record.spec.kind.mounts().iter().filter_map(|mount| self.sandboxes.get(&mount.volume));
+        volumes.any(|volume| {
+            volume.phase == Phase::Lost && volume.withholds_failover() && !self.can_fail_over(volume)
+        })
+    }
+
+    /// Returns the commands that let a lost sandbox and its volumes fail over without their latest changes.
+    pub fn accept_loss(&self, sandbox_id: SandboxId, record: &SandboxRecord) -> Vec<RegionCommand> {
+        let disks = record.spec.kind.mounts().iter().map(|mount| mount.volume).chain([sandbox_id]);
+        let release = |sandbox_id| {
+            let disk = self
+                .sandboxes
+                .get(&sandbox_id)
+                .filter(|disk| disk.phase == Phase::Lost && disk.is_ahead())?;
+            Some(RegionCommand::ReportAhead { sandbox_id, placement: disk.placement, is_ahead: false })
+        };
+        disks.filter_map(release).collect()
     }
 
     /// Returns whether the sandbox's node is down, and the region restarts it as soon as another node has capacity.

@@ -143,8 +143,8 @@ impl SandboxRecord {
         self.storage.ahead_at == Some(self.placement) && !self.is_archived()
     }
 
-    /// Returns whether the sandbox waits for its node because it [is ahead](SandboxRecord::is_ahead). A user accepts
-    /// the loss by turning off [`atoll_api::durability::SAVE_BEFORE_REPLY`].
+    /// Returns whether the sandbox waits for its node because it [is ahead](SandboxRecord::is_ahead). See also
+    /// [`RegionState::accept_loss`].
     pub fn withholds_failover(&self) -> bool {
         self.is_ahead() && self.durability().saves_before_reply
     }

@@ -172,6 +172,7 @@ pub(crate) async fn resize(
     params(
         ("sandboxIdOrName" = String, Path),
         ("skipStart" = Option<bool>, Query, description = "leave it stopped"),
+        ("force" = Option<bool>, Query, description = "stop waiting for a lost node, and lose the changes that have no replica"),
     ),
     responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
@@ -181,7 +182,8 @@ pub(crate) async fn recover(
     queries: QueryParams,
 ) -> Result<Json<Sandbox>, ApiError> {
     let skip_start = queries.flag("skipStart")?.unwrap_or_default();
-    perform_and_present(&requester, ops::Recover { sandbox: path.sandbox()?, skip_start }).await
+    let force = queries.flag("force")?.unwrap_or_default();
+    perform_and_present(&requester, ops::Recover { sandbox: path.sandbox()?, skip_start, force }).await
 }
 
 /// Sets after how many minutes from now a sandbox is deleted, even if it is in use; 0: never.
