@@ -1,7 +1,8 @@
 //! Replicates this node's images to other nodes, so that they survive its loss.
 //!
 //! This node sends a pinned reference to another node in the region on a `Hold` stream. That node fetches the
-//! blobs from any holder over `Blob` streams, and responds once it has the complete image.
+//! blobs from any holder over `Blob` streams, and responds once it has the complete image. A saved disk's new blobs
+//! follow the request instead if they are small, which spares each save three fetches and their syncs in sequence.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,9 +18,9 @@ use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::Link;
 use atoll_mesh::stream::{StreamHeader, read_message, respond, write_message};
 use atoll_reconciler::RunnerHandle;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, try_join_all};
 use serde::{Deserialize, Serialize};
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::Semaphore;
 use tracing::{debug, info, warn};
 
@@ -34,6 +35,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Number of failed targets after which replication stops.
 const MAX_FAILURES: usize = 3;
 const MAX_MESSAGE_BYTES: usize = 64 * 1024;
+/// The limits of the blobs that follow a request, which both nodes keep in memory.
+const INLINE_BLOB_BYTES_MAX: u64 = 8 << 20;
+const INLINE_BLOBS_MAX: usize = 3;
 
 /// Maximum number of pushed images that are replicated concurrently.
 const MAX_CONCURRENT_COPIES: usize = 4;
@@ -115,6 +119,26 @@ impl Replicator {
     ) -> BTreeSet<NodeId> {
         let hold = HoldRequest::new(reference, &replicas.retention);
         self.copy_to_first(&self.targets(Some(owner), replicas), replicas.count, &hold).await
+    }
+
+    /// Like [`Replicator::copy_for`], for a disk that this node has just saved in `store`.
+    pub async fn copy_saved(
+        &self,
+        store: &Store,
+        reference: &ImageRef,
+        replicas: &Replicas,
+    ) -> BTreeSet<NodeId> {
+        let mut hold = HoldRequest::new(reference, &replicas.retention);
+        // The previous release would not read the blobs.
+        let manifest = reference.parse::<Reference>().ok().and_then(|name| name.digest());
+        if let Some(manifest) = manifest.filter(|_| self.cluster.is_upgraded()) {
+            let store = store.clone();
+            let read =
+                tokio::task::spawn_blocking(move || store.read_newest_blobs(manifest, INLINE_BLOB_BYTES_MAX));
+            hold.inline_blobs = read.await.unwrap_or_default();
+            hold.inline_lengths = hold.inline_blobs.iter().map(|blob| blob.len() as u64).collect();
+        }
+        self.copy_to_first(&self.targets(Some(self.me), replicas), replicas.count, &hold).await
     }
 
     /// Like [`Replicator::copy_for`], for an image without an owner. It needs one more replica in the owner's place.
@@ -217,6 +241,9 @@ impl Replicator {
                 .await
                 .map_err(|error| error.to_string())?;
             write_message(&mut stream, request).await.map_err(|error| error.to_string())?;
+            for blob in &request.inline_blobs {
+                stream.write_all(blob).await.map_err(|error| error.to_string())?;
+            }
             stream.shutdown().await.map_err(|error| error.to_string())?;
             read_message::<_, HoldResponse>(&mut stream, MAX_MESSAGE_BYTES)
                 .await
@@ -250,6 +277,11 @@ struct HoldRequest {
     /// If set, the receiver fetches every platform of the image and stores these name records.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     replica_names: Option<Vec<NameRecord>>,
+    /// The lengths of the blobs that follow the request on its stream.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    inline_lengths: Vec<u64>,
+    #[serde(skip)]
+    inline_blobs: Vec<Vec<u8>>,
 }
 
 impl HoldRequest {
@@ -280,9 +312,20 @@ pub fn serve_hold<'a>(
     mut stream: ByteStream,
 ) -> BoxFuture<'a, anyhow::Result<()>> {
     Box::pin(async move {
-        let HoldRequest { reference, old, is_unnamed, is_unpacked, is_for_start, replica_names } =
-            read_message(&mut stream, MAX_MESSAGE_BYTES).await?;
+        let HoldRequest {
+            reference,
+            old,
+            is_unnamed,
+            is_unpacked,
+            is_for_start,
+            replica_names,
+            inline_lengths,
+            ..
+        } = read_message(&mut stream, MAX_MESSAGE_BYTES).await?;
         let holding = async {
+            store_inline_blobs(store, &mut stream, &inline_lengths)
+                .await
+                .map_err(|error| error.to_string())?;
             hold(store, &reference, is_unnamed, replica_names).await?;
             supersede(store, old.as_ref());
             if is_unpacked {
@@ -305,8 +348,21 @@ pub fn serve_hold<'a>(
     })
 }
 
-/// Lets the store evict a sandbox's previous restore point under disk pressure. A write-heavy sandbox produces a
-/// new one every minute.
+/// Stores the blobs concurrently. A damaged one gets another digest, so the node then fetches the right one.
+async fn store_inline_blobs(store: &Store, stream: &mut ByteStream, lengths: &[u64]) -> anyhow::Result<()> {
+    let is_within_limits =
+        lengths.len() <= INLINE_BLOBS_MAX && lengths.iter().all(|bytes| *bytes <= INLINE_BLOB_BYTES_MAX);
+    anyhow::ensure!(is_within_limits, "the request has too many or too large blobs");
+    let mut blobs: Vec<Vec<u8>> = lengths.iter().map(|bytes| vec![0; *bytes as usize]).collect();
+    for blob in &mut blobs {
+        stream.read_exact(blob).await?;
+    }
+    try_join_all(blobs.iter().map(|blob| store.put_bytes(blob))).await?;
+    Ok(())
+}
+
+/// Lets the store evict a sandbox's previous restore point under disk pressure. A sandbox that keeps writing produces
+/// a new one every second.
 pub fn supersede(store: &Store, old: Option<&ImageRef>) {
     if let Some(old) = old.and_then(|old| old.parse().ok()) {
         store.supersede(&old);

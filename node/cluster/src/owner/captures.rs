@@ -99,7 +99,7 @@ impl Captures {
                 self.tag_locally(image);
             }
             fetch_base(&self.store, image).await;
-            holders.extend(self.replicator.copy_for(self.me, image, &replicas).await);
+            holders.extend(self.replicator.copy_saved(&self.store, image, &replicas).await);
         }
         holders
     }
