@@ -1,5 +1,5 @@
 //! Simulates leases, fencing, failover, saves and moves in a region whose nodes crash, freeze, have full or stalled
-//! disks and are partitioned. A sandbox must never have two live instances or lose saved data, and must run exactly once
+//! disks and are partitioned. A sandbox must never have two live instances or lose saved or acknowledged data, and must run exactly once
 //! after recovery.
 //!
 //! Each `InjectedBug` is a plausible implementation mistake that the simulation must detect.
@@ -35,6 +35,8 @@ use users::User;
 const SANDBOXES: u64 = 6;
 const VOLUME: u64 = SANDBOXES - 2;
 const VOLUME_USER: u64 = SANDBOXES - 1;
+/// The sandboxes with a client whose replies acknowledge writes. Its saves would hide the others' missing ones.
+const GATED: [u64; 2] = [0, 1];
 const FAULTS: u64 = 6;
 /// Clock rates differ by up to 1%.
 const SKEW_PPM: u64 = 5_000;
@@ -73,6 +75,10 @@ pub enum InjectedBug {
     StopIgnoresVolumes,
     /// A pause returns without a replica.
     PauseSavesNothing,
+    /// A reply does not wait for its write to be saved.
+    ReplyPrecedesSave,
+    /// A reply passes after a slow save, although the region has not suspended failover.
+    SlowSaveKeepsFailover,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -471,6 +477,18 @@ mod faults {
                 |seed| simulate(seed, 3, FAULTS, Some(bug), None).violations().into_iter().next();
             let violation = (0..DETECTION_SEEDS).find_map(first_violation).unwrap_or_default();
             assert!(violation.contains(&format!("{operation} has saved")), "{bug:?}: {violation:?}");
+        }
+    }
+
+    #[test]
+    #[ignore = "deploy/test.sh faults"]
+    fn a_gate_that_opens_early_is_detected() {
+        for bug in [InjectedBug::ReplyPrecedesSave, InjectedBug::SlowSaveKeepsFailover] {
+            let first_violation = |seed| {
+                simulate(seed, 3, FAULTS, Some(bug), Some(Fault::Isolated)).violations().into_iter().next()
+            };
+            let violation = (0..DETECTION_SEEDS).find_map(first_violation).unwrap_or_default();
+            assert!(violation.contains("was acknowledged"), "{bug:?}: {violation:?}");
         }
     }
 

@@ -5,6 +5,7 @@
 //! plans are models; the tests with real processes cover their implementations.
 
 mod captures;
+mod gate;
 mod moves;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,8 +31,8 @@ use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::InjectedBug;
 use super::observer::Observer;
+use super::{GATED, InjectedBug};
 
 pub const FENCE_AFTER: Duration = Duration::from_secs(4);
 /// How far a node's `node_down_after_ms` exceeds its `self_fence_after_ms`.
@@ -282,6 +283,9 @@ impl Process {
         tasks.spawn(Arc::clone(&process).report_loop());
         tasks.spawn(Arc::clone(&process).capture_loop());
         tasks.spawn(Arc::clone(&process).drain_loop());
+        for sandbox in GATED {
+            tasks.spawn(Arc::clone(&process).reply_loop(crate::clients::sandbox_id(sandbox)));
+        }
         tasks.spawn(process.leader_loop());
         tasks
     }

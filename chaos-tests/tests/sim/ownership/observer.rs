@@ -22,6 +22,8 @@ struct Observations {
     live: BTreeMap<SandboxId, BTreeSet<InstanceId>>,
     /// The highest work counter in an acknowledged checkpoint of each sandbox.
     saved: BTreeMap<SandboxId, u64>,
+    /// The highest work counter that a reply has acknowledged, for each sandbox.
+    acknowledged: BTreeMap<SandboxId, u64>,
     /// The nodes that store each image.
     replicas: BTreeMap<ImageRef, BTreeSet<NodeId>>,
     /// How often each kind of operation has succeeded.
@@ -69,6 +71,12 @@ impl Observer {
         self.count(operation);
     }
 
+    pub fn record_acknowledged(&self, sandbox_id: SandboxId, work: u64) {
+        let mut observations = self.observations.lock();
+        let newest = observations.acknowledged.entry(sandbox_id).or_default();
+        *newest = work.max(*newest);
+    }
+
     pub fn record_replica(&self, image: &ImageRef, node: NodeId) {
         self.observations.lock().replicas.entry(image.to_owned()).or_default().insert(node);
     }
@@ -85,13 +93,14 @@ impl Observer {
         self.observations.lock().successes.clone()
     }
 
-    /// Checks that a new instance starts with all checkpointed work.
+    /// Checks that a new instance starts with all checkpointed and acknowledged work.
     pub fn record_created(&self, sandbox_id: SandboxId, instance: InstanceId, work: u64) {
         let mut observations = self.observations.lock();
-        let saved = observations.saved.get(&sandbox_id).copied().unwrap_or_default();
-        if work < saved {
+        let promises = [("checkpointed", &observations.saved), ("acknowledged", &observations.acknowledged)]
+            .map(|(promise, counters)| (promise, counters.get(&sandbox_id).copied().unwrap_or_default()));
+        for (promise, promised) in promises.into_iter().filter(|(_, promised)| work < *promised) {
             let message = format!(
-                "{sandbox_id} started {instance:?} at work counter {work}, but {saved} was checkpointed"
+                "{sandbox_id} started {instance:?} at work counter {work}, but {promised} was {promise}"
             );
             observations.violations.push(self.timestamped(&message));
         }

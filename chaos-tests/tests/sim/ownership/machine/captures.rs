@@ -78,11 +78,15 @@ impl Machine {
             return;
         };
         self.wait_while_stopped().await;
-        let due_ms = self.runner.lock().instances.get_mut::<SandboxId>(&sandbox_id).map(|instance| {
+        let _ = respond(&mut stream, &self.request_restore_point(sandbox_id, restore_point_ms)).await;
+    }
+
+    /// Returns the time from which restore points have every write so far.
+    pub(super) fn request_restore_point(&self, sandbox_id: SandboxId, restore_point_ms: u64) -> Option<u64> {
+        self.runner.lock().instances.get_mut(&sandbox_id).map(|instance| {
             instance.schedule.is_requested = true;
             instance.schedule.next_time(restore_point_ms, self.now_ms())
-        });
-        let _ = respond(&mut stream, &due_ms).await;
+        })
     }
 }
 
@@ -225,7 +229,7 @@ impl Process {
         record.filter(|record| record.placement == earlier.placement)
     }
 
-    fn live_nodes(&self) -> LiveNodes {
+    pub(super) fn live_nodes(&self) -> LiveNodes {
         self.region.read(|state| state.live_nodes(|_| true))
     }
 }
