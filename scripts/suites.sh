@@ -240,7 +240,7 @@ run_clients() {
 prepare_integrations() { with_snapshot; with_gvisor; with_pinned_sdks; with_older_node_sdks; with_integrations; }
 run_integrations() { rust_tests integrations; }
 
-prepare_faults() { with_snapshot; with_gvisor; with_registry_tools; install_packages btrfs-progs; }
+prepare_faults() { with_snapshot; with_gvisor; with_registry_tools; with_postgresql; install_packages btrfs-progs; }
 run_faults() { rust_tests faults; }
 
 prepare_jobs() { with_snapshot; with_pinned_sdks; }

@@ -276,7 +276,7 @@ fn rejected_body(world: &World) {
 
 /// The `ssh` options and destination for connecting through a node with a fresh token.
 pub struct Ssh {
-    options: Vec<String>,
+    pub options: Vec<String>,
     pub token: String,
     pub host: String,
     pub port: String,

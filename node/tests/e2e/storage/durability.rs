@@ -7,6 +7,7 @@ mod pruning;
 mod pulled;
 mod rollbacks;
 mod scenarios;
+mod unsaved;
 
 use atoll_testkit::Suite;
 use libtest_mimic::Trial;
@@ -19,8 +20,28 @@ pub fn tests() -> Vec<Trial> {
         suite.test(&format!("durability::{name}"), move || catch_panic(body))
     };
     vec![
-        test(Suite::Default, "a_failover_keeps_acknowledged_writes", || acknowledged::kills(1)),
-        test(Suite::Faults, "many_failovers_keep_acknowledged_writes", || acknowledged::kills(12)),
+        test(Suite::Default, "a_failover_keeps_acknowledged_writes", acknowledged::one_kill),
+        test(
+            Suite::Faults,
+            "a_failover_without_the_gate_loses_acknowledged_writes",
+            acknowledged::one_kill_without_the_gate,
+        ),
+        test(Suite::Faults, "many_failovers_keep_acknowledged_writes", acknowledged::many_faults),
+        test(
+            Suite::Default,
+            "background_writes_return_to_one_moment_and_the_rest_are_kept",
+            unsaved::background_writes,
+        ),
+        test(
+            Suite::Default,
+            "a_failed_save_suspends_failover_until_the_loss_is_accepted",
+            unsaved::failed_saves,
+        ),
+        test(
+            Suite::Faults,
+            "replies_pass_with_a_true_status_while_the_replica_is_unavailable",
+            unsaved::unavailable_replica,
+        ),
         test(Suite::Default, "random_operations_match_the_model", || model::run(Setup::Gvisor, 1, 34)),
         test(Suite::Faults, "a_thousand_operations_on_gvisor_match_the_model", || {
             model::run(Setup::Gvisor, 4, 1000)

@@ -1,180 +1,186 @@
-//! A failover keeps every write that a reply has acknowledged. `ATOLL_SEED` selects other moments for the kills.
+//! A failover keeps every write that a reply has acknowledged. `ATOLL_SEED` selects other faults and moments, and
+//! `ATOLL_FAILOVERS` sets the length of the long test.
 
-use std::collections::BTreeSet;
+mod clients;
+
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use atoll_testkit::dev::DevCluster;
+use atoll_testkit::network::{Link, Links, isolated};
+use atoll_testkit::{fixture, host_sandboxes};
+use parking_lot::Mutex;
 use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
-use reqwest::Method;
-use serde_json::json;
+use serde_json::{Value, json};
 
+use self::clients::{Client, Target};
 use super::cluster::{Cluster, TIMEOUT};
-use super::scenarios::MAKE_LONG_PATH;
 
-/// Commits the number in the request's path, and writes a log that it never syncs.
-const SERVER: &str = r#"
-import http.server, sqlite3
-database, log = sqlite3.connect("rows.db"), open("access.log", "a", buffering=1)
-database.execute("pragma journal_mode = wal")
-database.execute("create table if not exists rows (number)")
-class Handler(http.server.BaseHTTPRequestHandler):
-    def do_GET(self):
-        print(self.path, file=log)
-        if self.path != "/":
-            with database:
-                database.execute("insert into rows values (?)", [int(self.path[1:])])
-        self.send_response(200)
-        self.send_header("content-length", "0")
-        self.end_headers()
-http.server.HTTPServer(("127.0.0.1", 8000), Handler).serve_forever()
-"#;
-
-#[derive(Debug, Clone, Copy)]
-enum Client {
-    Command,
-    Upload,
-    Volume,
-    Database,
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Fault {
+    Kill,
+    Freeze,
+    Cut,
+    /// Kills the node with its runner and sandboxes.
+    PowerCut,
 }
 
-impl Client {
-    const ALL: [Client; 4] = [Client::Command, Client::Upload, Client::Volume, Client::Database];
+impl Fault {
+    const ALL: [Fault; 4] = [Fault::Kill, Fault::Freeze, Fault::Cut, Fault::PowerCut];
 
-    /// Returns whether the write was acknowledged.
-    fn write(self, target: &Target, number: u64) -> bool {
-        let append = |path: &str| json!({ "command": format!("echo {number} >> {path}") });
-        let request = match self {
-            Client::Command => target.toolbox("process/execute").json(&append("lines")),
-            Client::Volume => target.toolbox("process/execute").json(&append("/mnt/data/lines")),
-            Client::Upload => target
-                .toolbox(&format!("files/upload?path=uploads/{number}"))
-                .header("content-type", "multipart/form-data; boundary=b")
-                .body(format!("--b\r\ncontent-disposition: form-data; name=\"file\"; filename=\"file\"\r\n\r\n{number}\n\r\n--b--\r\n")),
-            Client::Database => target.preview(&format!("/{number}")),
-        };
-        target.cluster.world.try_send(request.timeout(Duration::from_secs(10))).is_ok_and(|response| {
-            let is_command = matches!(self, Client::Command | Client::Volume);
-            response.status == 200 && (!is_command || response.json()["exitCode"] == 0)
-        })
-    }
-
-    fn read(self, cluster: &Cluster, id: &str) -> BTreeSet<u64> {
-        let command = match self {
-            Client::Command => "cat lines",
-            Client::Volume => "cat /mnt/data/lines",
-            Client::Upload => "cat uploads/*",
-            Client::Database => {
-                r#"python3 -c 'import sqlite3; [print(n) for n, in sqlite3.connect("rows.db").execute("select * from rows")]'"#
+    fn inject(self, dev: &DevCluster, links: &Links, node: usize) -> anyhow::Result<()> {
+        match self {
+            Fault::Kill => dev.kill(node),
+            Fault::Freeze => dev.freeze(node),
+            Fault::Cut => links.cut(dev, &links_of(node)),
+            Fault::PowerCut => {
+                dev.kill(node)?;
+                dev.kill_runner(node)?;
+                host_sandboxes::kill_all(dev, node)
             }
-        };
-        cluster.exec(id, command).lines().map(|line| line.parse().unwrap()).collect()
+        }
+    }
+
+    fn repair(self, dev: &DevCluster, links: &Links, node: usize) -> anyhow::Result<()> {
+        match self {
+            Fault::Kill => dev.restart(node),
+            Fault::Freeze => dev.thaw(node),
+            Fault::Cut => links.heal(dev, &links_of(node)),
+            Fault::PowerCut => dev.restart_runner(node).and_then(|()| dev.restart(node)),
+        }
     }
 }
 
-/// A sandbox, reached through one node.
-struct Target<'a> {
-    cluster: &'a Cluster,
-    node: usize,
-    id: &'a str,
+fn links_of(node: usize) -> Vec<Link> {
+    (0..3).filter(|other| *other != node).flat_map(|other| [(node, other), (other, node)]).collect()
 }
 
-impl Target<'_> {
-    fn toolbox(&self, path: &str) -> reqwest::RequestBuilder {
-        let world = &self.cluster.world;
-        let url = format!("{}/toolbox/{}/{path}", world.cluster.node(self.node).http, self.id);
-        world.http.post(url).bearer_auth(&world.cluster.ready.api_key)
-    }
-
-    fn preview(&self, path: &str) -> reqwest::RequestBuilder {
-        self.cluster.world.preview(self.node, &format!("8000-{}", self.id), Method::GET, path)
-    }
-
-    fn start_server(&self) {
-        let command = format!("setsid python3 -c '{SERVER}' </dev/null >/dev/null 2>&1 &");
-        self.cluster.exec(self.id, &command);
-        let world = &self.cluster.world;
-        world.eventually(TIMEOUT, || (world.send(self.preview("/")).status == 200, ()));
-    }
+/// A sandbox with a volume, and the numbers that clients have been told are in it.
+struct Workload {
+    cluster: Cluster,
+    id: String,
+    rng: StdRng,
+    links: Links,
+    next_number: AtomicU64,
+    acknowledged: Mutex<BTreeMap<u64, Client>>,
 }
 
-pub fn kills(rounds: u64) {
-    let seed = std::env::var("ATOLL_SEED").map_or(0, |seed| seed.parse().unwrap());
-    let (mut cluster, mut rng) = (Cluster::start_on_gvisor(3), StdRng::seed_from_u64(seed));
-    cluster.post("/api/volumes", json!({ "name": "data" }));
-    let volumes = json!([{ "volumeId": "data", "mountPath": "/mnt/data" }]);
-    let id = cluster.create(json!({ "public": true, "volumes": volumes }));
-    cluster.exec(&id, "mkdir uploads");
-    let (numbers, mut acknowledged) = (AtomicU64::new(0), Client::ALL.map(|_| BTreeSet::new()));
-    for round in 0..rounds {
-        let owner = cluster.owner(&id).unwrap();
-        let owner_index =
-            cluster.world.cluster.ready.nodes.iter().position(|node| node.name == owner).unwrap();
-        let target = Target { cluster: &cluster, node: rng.random_range(0..3), id: &id };
-        target.start_server();
-        // One client's save would hide a missing wait of the others, so some rounds have only one.
-        let only = Some(rng.random_range(0..8)).filter(|index| round > 0 && *index < Client::ALL.len());
-        let (is_done, counts) = (AtomicBool::new(false), Client::ALL.map(|_| AtomicU64::new(0)));
-        let is_active = |index: &usize| only.is_none_or(|only| only == *index);
+impl Workload {
+    fn start(labels: Value) -> Workload {
+        let seed = std::env::var("ATOLL_SEED").map_or(0, |seed| seed.parse().unwrap());
+        eprintln!("ATOLL_SEED={seed}");
+        let cluster = Cluster::start_on_gvisor(3);
+        cluster.post("/api/volumes", json!({ "name": "data" }));
+        let volumes = json!([{ "volumeId": "data", "mountPath": "/mnt/data" }]);
+        let id = cluster.create(json!({ "public": true, "volumes": volumes, "labels": labels }));
+        let (links, next_number, acknowledged) = Default::default();
+        Workload { cluster, id, rng: StdRng::seed_from_u64(seed), links, next_number, acknowledged }
+    }
+
+    /// Runs one round for each fault and its clients, and returns the first writes that are lost.
+    fn run(&mut self, rounds: &[(Fault, Vec<Client>)]) -> Vec<(u64, Client)> {
+        for round in rounds.iter().map(Some).chain([None]) {
+            let target = Target::start(&self.cluster, self.rng.random_range(0..3), &self.id);
+            let found = target.read(&self.cluster);
+            let acknowledged = self.acknowledged.lock().clone().into_iter();
+            let lost: Vec<_> = acknowledged.filter(|(number, _)| !found.contains(number)).collect();
+            let Some((fault, clients)) = round.filter(|_| lost.is_empty()) else { return lost };
+            let owner = self.cluster.owner(&self.id).unwrap();
+            let index =
+                self.cluster.world.cluster.ready.nodes.iter().position(|node| node.name == owner).unwrap();
+            let delay = Duration::from_millis(self.rng.random_range(0..500));
+            self.write_until_fault(&target, clients, delay, || {
+                fault.inject(&self.cluster.world.cluster, &self.links, index).unwrap()
+            });
+            eprintln!(
+                "{fault:?} of {owner} under {clients:?}; {} writes so far",
+                self.acknowledged.lock().len()
+            );
+            self.fail_over(&owner, |workload| {
+                fault.repair(&workload.cluster.world.cluster, &workload.links, index).unwrap()
+            });
+        }
+        unreachable!("the last iteration has no round")
+    }
+
+    fn write_until_fault(&self, target: &Target, clients: &[Client], delay: Duration, inject: impl FnOnce()) {
+        let (is_done, began) = (&AtomicBool::new(false), Instant::now());
+        let first = self.next_number.load(Ordering::Relaxed);
         thread::scope(|scope| {
-            for (index, acknowledged) in
-                acknowledged.iter_mut().enumerate().filter(|(index, _)| is_active(index))
-            {
-                let (target, numbers, is_done, count) = (&target, &numbers, &is_done, &counts[index]);
-                let running = Instant::now();
+            for client in clients {
                 scope.spawn(move || {
-                    while !is_done.load(Ordering::Relaxed) && running.elapsed() < TIMEOUT {
-                        let number = numbers.fetch_add(1, Ordering::Relaxed);
-                        if Client::ALL[index].write(target, number) {
-                            acknowledged.insert(number);
-                            count.fetch_add(1, Ordering::Relaxed);
+                    while !is_done.load(Ordering::Relaxed) && began.elapsed() < TIMEOUT {
+                        let number = self.next_number.fetch_add(1, Ordering::Relaxed);
+                        if client.write(target, number) {
+                            self.acknowledged.lock().insert(number, *client);
                         }
                     }
                 });
             }
-            cluster.world.eventually(TIMEOUT, || {
-                let counts = counts.iter().map(|count| count.load(Ordering::Relaxed));
-                let fewest =
-                    counts.enumerate().filter(|(index, _)| is_active(index)).map(|(_, count)| count).min();
-                (fewest >= Some(3), fewest)
+            self.cluster.world.eventually(TIMEOUT, || {
+                let acknowledged = self.acknowledged.lock();
+                let count =
+                    |client: &Client| acknowledged.range(first..).filter(|(_, by)| *by == client).count();
+                let waiting: Vec<_> = clients.iter().filter(|client| count(client) < 2).collect();
+                (waiting.is_empty(), waiting)
             });
-            thread::sleep(Duration::from_millis(rng.random_range(0..500)));
-            cluster.world.cluster.kill(owner_index).unwrap();
+            thread::sleep(delay);
+            inject();
+            // A node that is cut off keeps running its sandboxes for a while.
+            thread::sleep(Duration::from_secs(1));
             is_done.store(true, Ordering::Relaxed);
         });
-        let node = cluster.kill(&owner);
+    }
 
+    /// Waits until the sandbox has left its node, and then brings that node back.
+    fn fail_over(&mut self, owner: &str, repair: impl FnOnce(&Workload)) {
+        let node = self.cluster.take(owner);
+        let (cluster, id) = (&self.cluster, &self.id);
         cluster
             .world
-            .eventually(TIMEOUT, || (cluster.owner(&id).as_ref() != Some(&owner), cluster.sandbox(&id)));
-        cluster.wait_for(&id, "started");
-        for (client, acknowledged) in Client::ALL.iter().zip(&acknowledged) {
-            let lost: Vec<u64> = acknowledged.difference(&client.read(&cluster, &id)).copied().collect();
-            assert!(
-                lost.is_empty(),
-                "seed {seed}, round {round}: {client:?} lost {lost:?} of {acknowledged:?}"
-            );
-        }
-        cluster.restart(node);
+            .eventually(TIMEOUT, || (cluster.owner(id).as_deref() != Some(owner), cluster.sandbox(id)));
+        cluster.wait_for(id, "started");
+        repair(self);
+        self.cluster.admit(node);
+        self.cluster.wait_for_voters();
     }
-    unsaved_changes_suspend_failover(&mut cluster);
 }
 
-fn unsaved_changes_suspend_failover(cluster: &mut Cluster) {
-    let id = cluster.create(json!({}));
-    let backup_state = |cluster: &Cluster| cluster.sandbox(&id)["backupState"].clone();
-    cluster.exec(&id, MAKE_LONG_PATH);
-    assert_eq!(backup_state(cluster), "Error");
-    cluster.exec(&id, "rm -r xxx* && echo saved > file");
-    cluster.world.eventually(TIMEOUT, || (backup_state(cluster) == "Completed", cluster.sandbox(&id)));
+pub fn one_kill() {
+    assert_eq!(Workload::start(json!({})).run(&[(Fault::Kill, Client::BASIC.into())]), []);
+}
 
-    cluster.exec(&id, &format!("{MAKE_LONG_PATH} && echo unsaved > file"));
-    cluster.kill(&cluster.owner(&id).unwrap());
-    let waiting = cluster.wait_for(&id, "error");
-    assert!(waiting["errorReason"].as_str().unwrap().contains("atoll/save-before-reply=false"), "{waiting}");
+/// The control of the other tests.
+pub fn one_kill_without_the_gate() {
+    let lost = Workload::start(json!({ "atoll/save-before-reply": "false" }))
+        .run(&[(Fault::PowerCut, Client::BASIC.into())]);
+    assert!(!lost.is_empty());
+}
 
-    cluster.atoll(&["sandbox", "label", &id, "atoll/save-before-reply=false"]);
-    cluster.wait_for(&id, "started");
-    assert_eq!(cluster.exec(&id, "cat file"), "saved\n");
+pub fn many_faults() {
+    let count = std::env::var("ATOLL_FAILOVERS").map_or(12, |count| count.parse().unwrap());
+    let run = || {
+        let mut workload = Workload::start(json!({}));
+        let archive = std::fs::read(fixture("ATOLL_POSTGRESQL"))?;
+        clients::upload(&workload.cluster.world, 0, &workload.id, "/dev/shm/files.tar", &archive);
+        workload.cluster.exec(&workload.id, "sudo tar -xf /dev/shm/files.tar -C / && rm /dev/shm/files.tar");
+        let all = [&Client::BASIC[..], &[Client::PostgresPreview]].concat();
+        // One client's save would hide a missing wait of the others, so most rounds have only one.
+        let round = |_| {
+            let clients = if workload.rng.random_ratio(1, 4) {
+                all.clone()
+            } else {
+                vec![*all.choose(&mut workload.rng).unwrap()]
+            };
+            (*Fault::ALL.choose(&mut workload.rng).unwrap(), clients)
+        };
+        let rounds: Vec<_> = (0..count).map(round).collect();
+        assert_eq!(workload.run(&rounds), []);
+        Ok(())
+    };
+    isolated(run).unwrap();
 }

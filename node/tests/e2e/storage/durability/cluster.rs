@@ -214,7 +214,8 @@ impl Cluster {
         self.wait_for_voters();
     }
 
-    fn take(&mut self, name: &str) -> Node {
+    /// Stops sending requests to a node, until [`Cluster::admit`].
+    pub fn take(&mut self, name: &str) -> Node {
         self.nodes.remove(self.nodes.iter().position(|node| node.name == name).unwrap())
     }
 
@@ -226,7 +227,7 @@ impl Cluster {
         }
     }
 
-    fn admit(&mut self, node: Node) {
+    pub fn admit(&mut self, node: Node) {
         let _response = self.world.eventually(TIMEOUT, || {
             let response =
                 self.world.try_send(self.world.http.get(format!("{}/api/health/ready", node.http)));

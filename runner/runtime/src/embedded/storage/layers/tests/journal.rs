@@ -134,15 +134,25 @@ fn check_saves(seed: u64, saves: u64) -> u64 {
     listed
 }
 
-#[tokio::test]
-#[ignore = "needs root"]
-async fn random_changes_give_the_same_layers_as_a_scan() {
+fn check_seeds(seeds: u64) {
     if ChangeJournal::is_supported() {
-        let listed: u64 = (0..8).map(|seed| check_saves(seed, 50)).sum();
-        assert!(listed > 350, "only {listed} saves used the journal");
+        let listed: u64 = (0..seeds).map(|seed| check_saves(seed, 50)).sum();
+        assert!(listed > 43 * seeds, "only {listed} saves used the journal");
     } else {
         assert!(ChangeJournal::start(Path::new("/")).is_err());
     }
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn random_changes_give_the_same_layers_as_a_scan() {
+    check_seeds(8);
+}
+
+#[tokio::test]
+#[ignore = "deploy/test.sh faults"]
+async fn two_thousand_saves_give_the_same_layers_as_a_scan() {
+    check_seeds(40);
 }
 
 #[tokio::test]
