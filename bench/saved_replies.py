@@ -5,19 +5,24 @@ sudo bench/saved_replies.py target/release/atoll OLDER_ATOLL
 """
 
 import argparse
+import itertools
 import statistics
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from datetime import datetime
+from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from dev_cluster import Client, dev_cluster, wait_until
+from dev_cluster import Client, Cluster, dev_cluster, wait_until
 
 SAMPLES = 40
 FILES = 100_000
 COMMIT_CLIENTS, COMMIT_S = 32, 5
+UPLOAD_MIB = 1024
+WRITERS = 100
 SERVER = """
 import http.server, sqlite3, threading
 database, lock = sqlite3.connect("rows.db", check_same_thread=False), threading.Lock()
@@ -42,6 +47,18 @@ import os
 for number in range({FILES}):
     os.makedirs(f"tree/{{number // 100}}", exist_ok=True) if number % 100 == 0 else None
     open(f"tree/{{number // 100}}/{{number}}", "w").write("x")
+"""
+# Prints the longest gap between two readings of the clock, while it appends a line every 100 ms.
+LONGEST_FREEZE = """
+import time
+longest = 0
+for tick in range(10_000):
+    before = time.monotonic()
+    time.sleep(0.001)
+    longest = max(longest, time.monotonic() - before)
+    if tick % 100 == 0:
+        print(tick, file=open("file", "a"))
+print(round(longest * 1000))
 """
 
 
@@ -86,22 +103,94 @@ def previews(client: Client, sandbox: Any) -> Iterator[tuple[str, str]]:
     yield f"Commits through a preview, {COMMIT_CLIENTS} clients", f"{total:.0f}/s"
 
 
-def measure(atoll: str) -> dict[str, str]:
+def upload(client: Client, sandbox: Any) -> str:
+    head = b'--end\r\ncontent-disposition: form-data; name="file"; filename="file"\r\n\r\n'
+    body = itertools.chain([head], itertools.repeat(b"x" * (1 << 20), UPLOAD_MIB), [b"\r\n--end--\r\n"])
+    headers = {"Authorization": f"Bearer {client.key}", "Content-Type": "multipart/form-data; boundary=end"}
+    started = time.monotonic()
+    with closing(client.connect()) as connection:
+        connection.request("POST", f"/toolbox/{sandbox['id']}/files/upload?path=large", body, headers)
+        assert connection.getresponse().status == 200
+    replied = time.monotonic()
+    client.api("POST", f"/sandbox/{sandbox['id']}/backup")
+    return f"{replied - started:.1f} s; {time.monotonic() - started:.1f} s"
+
+
+def p99_of_writers(client: Client, sandboxes: list[Any], seconds: int) -> str:
+    """Each sandbox appends a line once a second."""
+
+    def write(number: int) -> list[float]:
+        times, start = [], time.monotonic() + number / len(sandboxes)
+        while (now := time.monotonic()) < start + seconds:
+            time.sleep((start - now) % 1)
+            started = time.monotonic()
+            client.run(sandboxes[number], "echo line >> file")
+            times.append(time.monotonic() - started)
+        return times
+
+    with ThreadPoolExecutor(len(sandboxes)) as pool:
+        times = list(itertools.chain(*pool.map(write, range(len(sandboxes)))))
+    return f"{statistics.quantiles(times, n=100, method='inclusive')[98] * 1000:.0f} ms ({len(times) / seconds:.0f}/s)"
+
+
+def many_writers(cluster: Cluster, seconds: int) -> Iterator[tuple[str, str]]:
+    client = cluster.client(0)
+    sandboxes = [client.create() for _ in range(WRITERS)]
+    for sandbox in sandboxes:
+        client.run(sandbox, "echo line >> file")
+
+    def terms() -> int:
+        return sum(group["term"] for group in client.api("GET", "/cluster")["groups"])
+
+    def age_s(sandbox: Any) -> float:
+        return time.time() - datetime.fromisoformat(client.get(sandbox)["backupCreatedAt"]).timestamp()
+
+    yield "One sandbox appends once a second: p99", p99_of_writers(client, sandboxes[:1], 30)
+    terms_before = terms()
+    yield f"{WRITERS} sandboxes do: p99", p99_of_writers(client, sandboxes, seconds)
+    for sandbox in sandboxes:
+        client.api("POST", f"/sandbox/{sandbox['id']}/backup")
+    for sandbox in sandboxes:
+        client.run(sandbox, "setsid bash -c 'while sleep 1; do echo line >> file; done' </dev/null >/dev/null 2>&1 &")
+    ages = []
+    for _ in range(seconds):
+        time.sleep(1)
+        ages.append(age_s(sandboxes[0]))
+    yield f"{WRITERS} background writers: oldest restore point of one", f"{max(ages):.1f} s"
+    yield "Elections meanwhile", str(terms() - terms_before)
+    stored = sum(
+        blob.stat().st_size for node in cluster.nodes for blob in Path(node["data_dir"]).glob("store/blobs/*/*")
+    )
+    yield "Blobs on all nodes afterwards", f"{stored >> 20} MiB"
+
+
+def measure(atoll: str, seconds: int) -> dict[str, str]:
     with dev_cluster(atoll, 3, runtime="gvisor") as cluster:
         client = cluster.client(0)
         sandbox, server = client.create(), client.create(public=True)
         rows = dict(commands(client, sandbox, ""))
         rows.update(previews(client, server))
+        rows[f"An upload of {UPLOAD_MIB} MiB; with a backup"] = upload(client, server)
         client.delete(server)
-        client.run(sandbox, f"python3 -c '{WRITE_FILES}'")
+        rows[f"A command that writes {FILES:,} files"] = median_ms(
+            lambda: client.run(sandbox, f"python3 -c '{WRITE_FILES}'"), 1
+        )
         rows.update(commands(client, sandbox, f", beside {FILES:,} files"))
-        return rows
+        rows[f"Longest freeze beside {FILES:,} files"] = client.run(sandbox, f"python3 -c '{LONGEST_FREEZE}'") + " ms"
+    if seconds:
+        with dev_cluster(atoll, 3, runtime="gvisor") as cluster:
+            rows.update(many_writers(cluster, seconds))
+    return rows
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("binaries", nargs="+")
-    columns = [measure(atoll) for atoll in parser.parse_args().binaries]
+    parser.add_argument(
+        "--seconds", type=int, default=60, help=f"how long {WRITERS} sandboxes write; 0 skips those rows"
+    )
+    arguments = parser.parse_args()
+    columns = [measure(atoll, arguments.seconds) for atoll in arguments.binaries]
     for row in columns[0]:
         print("|", " | ".join([row, *(column[row] for column in columns)]), "|")
 
