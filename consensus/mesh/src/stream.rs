@@ -116,6 +116,8 @@ pub enum StreamHeader {
     Diagnostics,
     /// Locks or unlocks a node of the receiver's region for its removal.
     Removal,
+    /// Asks whether the receiver shares the sender's backup directory.
+    BackupDirectory,
 }
 
 impl StreamHeader {
@@ -140,6 +142,7 @@ impl StreamHeader {
             | StreamHeader::Claim
             | StreamHeader::Activity
             | StreamHeader::Backup
+            | StreamHeader::BackupDirectory
             | StreamHeader::RestorePoint
             | StreamHeader::Drain
             | StreamHeader::Events

@@ -1,6 +1,7 @@
 //! Operations on the cluster itself: nodes, join tokens and credentials for pushes.
 
 mod backup;
+pub(crate) mod backup_directory;
 mod backup_schedule;
 mod certificate_warnings;
 mod config;

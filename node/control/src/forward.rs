@@ -40,6 +40,14 @@ pub fn serve_backup(control: &ControlPlane, stream: ByteStream) -> BoxFuture<'_,
     control.cluster_handler.serve_backup(stream)
 }
 
+/// Checks whether this node shares another node's backup directory.
+pub fn serve_backup_directory(
+    control: &ControlPlane,
+    stream: ByteStream,
+) -> BoxFuture<'_, anyhow::Result<()>> {
+    Box::pin(control.cluster_handler.serve_backup_directory(stream))
+}
+
 /// Serves a request for a survey of replicas.
 pub fn serve_replication(control: &ControlPlane, stream: ByteStream) -> BoxFuture<'_, anyhow::Result<()>> {
     control.cluster_handler.serve_replication(stream)

@@ -28,3 +28,5 @@ mod volumes;
 mod webhooks;
 
 pub use sandboxes::telemetry::Telemetry;
+
+pub use cluster::backup_directory::DirectoryFault;

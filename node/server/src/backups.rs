@@ -9,7 +9,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use atoll_api::backups::names::BackupName;
 use atoll_api::backups::{Attempt, BackupOutcome, SEAL_PURPOSE};
 use atoll_api_rest::Timestamp;
@@ -20,6 +20,8 @@ use atoll_common::local_access::LocalAccess;
 use atoll_common::secrets::Secrets;
 use atoll_consensus::ClusterGroup;
 use atoll_consensus::state::cluster::{BackupCommand, ClusterCommand, ClusterOutcome};
+use atoll_control::DirectoryFault;
+use atoll_control::plane::ControlPlane;
 use atoll_ops::callers::local_admin;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
@@ -38,6 +40,7 @@ pub struct BackupScheduler {
     pub data_dir: PathBuf,
     pub http: SocketAddr,
     pub cluster: ClusterGroup,
+    pub control: Arc<ControlPlane>,
     pub secrets: Arc<Secrets>,
     pub keys: LocalKeys,
 }
@@ -110,6 +113,16 @@ impl BackupScheduler {
             Some((state.backups.clone()?, state.identity.as_ref()?.cluster_id, caller))
         });
         let (record, cluster_id, caller) = found.context("the schedule was removed")?;
+        // A node may have joined, or lost its mount, since the schedule was set.
+        let destination = &record.schedule.settings.destination;
+        let directory_problem = match destination.bucket() {
+            Some(_) => None,
+            None => match self.control.check_backup_directory(&destination.url).await {
+                Ok(()) => None,
+                Err(DirectoryFault::PartlyShared(problem)) => Some(problem),
+                Err(DirectoryFault::Unusable(problem)) => bail!(problem),
+            },
+        };
         let secrets = self.secrets.current().unseal(SEAL_PURPOSE, &record.sealed_secrets);
         let secrets = secrets.map_err(|error| anyhow!("decrypt the passphrase: {error}"))?;
         let key = self.keys.issue(caller);
@@ -132,6 +145,8 @@ impl BackupScheduler {
         child.stdin.take().expect("stdin is piped").write_all(&job).await.context("send the backup job")?;
         let output = child.wait_with_output().await?;
         ensure!(output.status.success(), "the backup process failed ({}); see the node's log", output.status);
-        serde_json::from_slice(&output.stdout).context("read the backup's result")
+        let BackupReport { outcome, problem } =
+            serde_json::from_slice(&output.stdout).context("read the backup's result")?;
+        Ok(BackupReport::new(outcome, problem.or(directory_problem).map(anyhow::Error::msg)))
     }
 }

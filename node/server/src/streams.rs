@@ -23,7 +23,8 @@ use atoll_cluster::routing::tunnel::{TunnelExecutor, serve_tunnel};
 use atoll_common::traces;
 use atoll_consensus::{Consensus, RegionGroup};
 use atoll_control::forward::{
-    serve_backup, serve_diagnostics, serve_forward, serve_removal, serve_replication, serve_status,
+    serve_backup, serve_backup_directory, serve_diagnostics, serve_forward, serve_removal, serve_replication,
+    serve_status,
 };
 use atoll_control::plane::ControlPlane;
 use atoll_images::store::Store;
@@ -145,6 +146,7 @@ impl Streams {
                 serve_hold(&services.store, &services.sandboxes.runner, stream).await
             }
             StreamHeader::Backup => serve_backup(&self.services()?.control, stream).await,
+            StreamHeader::BackupDirectory => serve_backup_directory(&self.services()?.control, stream).await,
             StreamHeader::Removal => serve_removal(&self.services()?.control, stream).await,
             StreamHeader::Replication => serve_replication(&self.services()?.control, stream).await,
             StreamHeader::Diagnostics => serve_diagnostics(&self.services()?.control, stream).await,

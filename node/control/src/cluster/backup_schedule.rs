@@ -8,6 +8,7 @@ use atoll_consensus::state::cluster::{BackupCommand, ClusterCommand};
 use atoll_ops::OpError;
 
 use super::ClusterHandler;
+use super::backup_directory::DirectoryFault;
 
 impl ClusterHandler {
     pub(super) fn backup_schedule(&self) -> Option<BackupSchedule> {
@@ -24,7 +25,17 @@ impl ClusterHandler {
         request: Option<Box<SetBackupSchedule>>,
     ) -> Result<(), OpError> {
         let command = match request {
-            Some(request) => self.seal_schedule(*request)?,
+            Some(request) => {
+                let destination = request.settings.destination.clone();
+                let command = self.seal_schedule(*request)?;
+                if destination.bucket().is_none()
+                    && let Err(DirectoryFault::Unusable(message) | DirectoryFault::PartlyShared(message)) =
+                        self.check_backup_directory(&destination.url).await
+                {
+                    return Err(OpError::BadRequest(message));
+                }
+                command
+            }
             None => BackupCommand::Remove,
         };
         self.propose(ClusterCommand::Backup(Box::new(command))).await

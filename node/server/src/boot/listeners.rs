@@ -212,6 +212,7 @@ impl Listeners {
             data_dir: config.data_dir.clone(),
             http: mcp::connect_address(config.listen.http),
             cluster: replicas.cluster.clone(),
+            control: control.plane.clone(),
             secrets: replicas.secrets.clone(),
             keys: control.directory.local_keys.clone(),
         };

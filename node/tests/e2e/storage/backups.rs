@@ -29,6 +29,8 @@ pub fn tests() -> Vec<Trial> {
     };
     vec![
         test(Suite::Default, "writes_since_the_last_restore_point_are_included", latest_writes),
+        test(Suite::Default, "a_schedule_needs_a_directory_that_all_nodes_share", schedule::to_a_directory),
+        test(Suite::Faults, "each_scheduled_backup_checks_its_directory", schedule::lost_mount),
         test(Suite::Faults, "every_kind_of_data_is_saved_or_named", every_kind_of_data),
         test(Suite::Faults, "a_schedule_survives_its_leader_and_is_restored_from_s3", schedule::to_a_bucket),
         test(Suite::Faults, "corrupt_replicas_are_replaced_or_named", corrupt_replicas),

@@ -32,7 +32,6 @@ pub async fn run(command: BackupScheduleCommand) -> Result<()> {
 
 async fn set(args: &SetBackupScheduleArgs) -> Result<()> {
     let (destination, secret_access_key) = locate(&args.destination, &args.bucket)?;
-    let is_directory = destination.bucket().is_none();
     let request = SetBackupSchedule {
         settings: BackupSettings { destination, interval_minutes: args.every, keep: args.keep },
         secrets: BackupSecrets { passphrase: passphrase(&args.passphrase_file)?, secret_access_key },
@@ -40,12 +39,6 @@ async fn set(args: &SetBackupScheduleArgs) -> Result<()> {
     let client = Client::new(&args.api)?;
     client.send(Method::PUT, PATH, Some(serde_json::to_value(request)?)).await?;
     print_line("Backups are scheduled. Keep a copy of the passphrase outside the cluster.");
-    if is_directory {
-        eprintln!(
-            "Any node may write a backup, so mount the same storage at {} on all nodes.",
-            args.destination
-        );
-    }
     if args.no_wait {
         return Ok(());
     }

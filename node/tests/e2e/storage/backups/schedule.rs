@@ -1,6 +1,8 @@
-//! Scheduled backups to an S3 server.
+//! Scheduled backups to a directory and to an S3 server.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
@@ -8,11 +10,96 @@ use atoll_testkit::s3::{ACCESS_KEY_ID, BUCKET, S3, SECRET_KEY};
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use super::{ATOLL, BackupFile, Cluster, assert_file, create, run};
+use super::{ATOLL, BackupFile, Cluster, TIMEOUT, assert_file, create, run};
 
 const PATH: &str = "/api/cluster/backup-schedule";
 /// Allows for the interval, and for one backup that the loss of a node interrupts.
 const NEXT_BACKUP_TIMEOUT: Duration = Duration::from_secs(400);
+
+/// A backup directory, and a program that runs `atoll` with a disk of its own at that path.
+struct Storage {
+    dir: tempfile::TempDir,
+    unshared_atoll: tempfile::TempPath,
+}
+
+impl Storage {
+    fn new() -> Storage {
+        let dir = tempfile::tempdir().unwrap();
+        let unshared_atoll = tempfile::NamedTempFile::new().unwrap().into_temp_path();
+        let command = format!("mount -t tmpfs tmpfs {} && exec \"$@\"", dir.path().display());
+        let script = format!("#!/bin/sh\nexec unshare --mount sh -c '{command}' sh {ATOLL} \"$@\"\n");
+        fs::write(&unshared_atoll, script).unwrap();
+        chmod(&unshared_atoll, 0o755);
+        chmod(dir.path(), 0o777);
+        Storage { dir, unshared_atoll }
+    }
+
+    /// Returns the status and the body, once the node is available.
+    fn schedule(&self, cluster: &Cluster, node: usize) -> (u16, String) {
+        let settings = json!({ "destination": { "url": self.dir.path() }, "intervalMinutes": 1, "keep": 9 });
+        let body = json!({ "settings": settings, "secrets": { "passphrase": "correct horse" } });
+        let (world, dev) = (&cluster.world, &cluster.world.cluster);
+        world.eventually(TIMEOUT, || {
+            let request = world.http.put(format!("{}{PATH}", dev.node(node).http));
+            let response = world.try_send(request.bearer_auth(&dev.ready.api_key).json(&body));
+            let outcome = response.map_or((503, String::new()), |response| (response.status, response.body));
+            (outcome.0 != 503, outcome)
+        })
+    }
+
+    fn files(&self) -> usize {
+        fs::read_dir(&self.dir).unwrap().count()
+    }
+}
+
+fn chmod(path: &Path, mode: u32) {
+    fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
+}
+
+pub(super) fn to_a_directory() {
+    let (cluster, storage) = (Cluster::start("eu,eu"), Storage::new());
+    let assert_refused = |node: usize, expected: &str| {
+        let (status, body) = storage.schedule(&cluster, node);
+        assert!(status == 400 && body.contains(expected), "{status}: {body}");
+        assert_eq!(storage.files(), 0, "the check leaves no files");
+    };
+    let restart_as = |atoll: &Path| {
+        cluster.world.cluster.stop(1).unwrap();
+        cluster.world.cluster.restart_as(1, atoll).unwrap();
+    };
+
+    chmod(storage.dir.path(), 0o555);
+    assert_refused(0, "n1 cannot write to it");
+    chmod(storage.dir.path(), 0o777);
+    restart_as(&storage.unshared_atoll);
+    assert_refused(1, "n1 does not share it");
+    assert_refused(0, "n2 does not share it");
+
+    restart_as(Path::new(ATOLL));
+    assert_eq!(storage.schedule(&cluster, 1).0, 204);
+}
+
+pub(super) fn lost_mount() {
+    let (cluster, storage) = (Cluster::start("eu,eu,eu"), Storage::new());
+    let dev = &cluster.world.cluster;
+    let wait_for_attempt = |outcome: &str, problem: &str| {
+        cluster.world.eventually(NEXT_BACKUP_TIMEOUT, || {
+            let attempt = cluster.get(PATH)["lastAttempt"].take();
+            let has_problem = attempt["problem"].as_str().is_some_and(|text| text.contains(problem));
+            (attempt["outcome"] == outcome && has_problem, attempt)
+        });
+    };
+    cluster.wait_for_voters();
+    dev.stop(2).unwrap();
+    assert_eq!(storage.schedule(&cluster, 0).0, 204, "a node that is down does not prevent backups");
+
+    dev.restart_as(2, &storage.unshared_atoll).unwrap();
+    wait_for_attempt("complete", "n3 does not share it");
+
+    dev.stop(1).unwrap();
+    dev.restart_as(1, &storage.unshared_atoll).unwrap();
+    wait_for_attempt("failed", "does not share it");
+}
 
 pub(super) fn to_a_bucket() {
     let (mut cluster, file) = (Cluster::start_on_gvisor(3), BackupFile::new());
