@@ -101,6 +101,9 @@ pub struct Config {
     /// Make sandbox names unique per region, so that creates never wait for other regions. Must match on all nodes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub names_per_region: bool,
+    /// Do not warn that no [backups](../operate/backup.md) are scheduled.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub backups_optional: bool,
     /// The snapshot for create requests that do not specify one.
     #[serde(default = "default_snapshot")]
     pub default_snapshot: String,
@@ -173,6 +176,7 @@ impl Config {
             preview_warning: false,
             preview_tcp: false,
             names_per_region: false,
+            backups_optional: false,
             trusted_proxies: Vec::new(),
             trust_forwarded_host: false,
             default_snapshot: default_snapshot(),

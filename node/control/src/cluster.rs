@@ -131,6 +131,7 @@ impl ClusterHandler {
                     view.nodes.iter_mut().for_each(|node| node.load = None);
                 } else {
                     view.setting_warnings = self.cluster.read(setting_differences::warnings);
+                    view.setting_warnings.extend(self.missing_schedule_warning());
                 }
                 ops::ClusterStatus::reply(view)
             }

@@ -61,7 +61,7 @@ class ManualTest(ClusterTest):
             token = self.admin.output("sudo atoll cluster token create")
             node.run(install_example("sudo sh install.sh join").replace("TOKEN", token))
             self.wait_until_unpacked(node)
-        wait_until(lambda: self.voters() == 3 and not self.status().get("warnings"), description="three nodes vote")
+        wait_until(lambda: self.voters() == 3 and not self.faults(), description="three nodes vote")
 
     def assert_key_runs_sandboxes_only(self, key):
         self.assertIn("gVisor", self.admin.output(f"atoll run --api-key {key} -- sudo dmesg"))

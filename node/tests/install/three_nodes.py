@@ -21,7 +21,7 @@ class ThreeNodeTest(ClusterTest):
             status = json.loads(self.admin.eventually("atoll cluster status --output json"))
             is_ready = [node["health"] for node in status["nodes"]] == ["ready"] * 3
             all_vote = all(len(group["voters"]) == 3 for group in status["groups"])
-            return is_ready and all_vote and not status.get("warnings")
+            return is_ready and all_vote and not self.faults(status)
 
         wait_until(is_healthy, description="three nodes are ready and vote")
 

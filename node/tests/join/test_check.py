@@ -71,6 +71,7 @@ class Check(ClusterTest):
         return [self.rows[machine.name][step]["result"] for step in STEPS]
 
     def single_node_passes_with_a_warning(self):
+        self.first.run("atoll cluster config set backups_optional=true")
         self.check(0)
         self.assertEqual(self.results(self.first), ["passed"] * 4 + ["skipped"])
         self.assertEqual(self.problems, "warning: Region eu cannot survive a node failure")

@@ -61,7 +61,7 @@ class Clients(ClusterTest):
         self.nodes = [self.admin, self.machine(), self.machine()]
         for node in self.nodes[1:]:
             node.run(readme_command("sudo sh install.sh join").replace("TOKEN", token))
-        wait_until(lambda: self.voters() == 3 and not self.status().get("warnings"))
+        wait_until(lambda: self.voters() == 3 and not self.faults())
         self.laptop = self.client_machine()
 
     def with_sdk(self, program, option, code):

@@ -70,6 +70,11 @@ class ClusterTest(MachineTest):
     def status(self):
         return json.loads(self.admin.run("atoll cluster status --output json").stdout)
 
+    def faults(self, status=None):
+        """Returns the cluster's warnings, except for the reminder that every new cluster has."""
+        warnings = (status or self.status()).get("warnings", [])
+        return [warning for warning in warnings if warning["title"] != "No backups are scheduled"]
+
     def health(self):
         return {node["name"]: node["health"] for node in self.status()["nodes"]}
 

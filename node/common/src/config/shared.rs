@@ -16,6 +16,7 @@ const OVERRIDABLE: &[&str] = &[
     "default_snapshot",
     "default_labels",
     "linux_vm_class",
+    "backups_optional",
 ];
 /// Inherited key by key, and equal on all nodes.
 const UNIFORM: &[&str] = &["names_per_region", "timing", "webhooks"];

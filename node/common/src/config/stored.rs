@@ -29,7 +29,8 @@ pub const REGIONAL: [&str; 7] = [
     "preview_warning",
 ];
 /// The sections that the cluster can store.
-const STORABLE: [&str; 8] = [
+const STORABLE: [&str; 9] = [
+    "backups_optional",
     "certificate",
     "default_labels",
     "linux_vm_class",
@@ -152,6 +153,9 @@ impl StoredSettings {
         }
         if self.has("names_per_region") {
             config.names_per_region = stored.names_per_region;
+        }
+        if self.has("backups_optional") {
+            config.backups_optional = stored.backups_optional;
         }
         if self.has("default_labels") {
             config.default_labels = stored.default_labels;

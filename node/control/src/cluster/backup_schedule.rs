@@ -1,7 +1,7 @@
 //! Reads and changes the backup schedule.
 
 use atoll_api::backups::SEAL_PURPOSE;
-use atoll_api_rest::{BackupSchedule, SetBackupSchedule};
+use atoll_api_rest::{BackupSchedule, ClusterWarning, SetBackupSchedule, Severity};
 use atoll_common::clock::now_ms;
 use atoll_common::config::BucketConfig;
 use atoll_consensus::state::cluster::{BackupCommand, ClusterCommand};
@@ -13,6 +13,18 @@ use super::backup_directory::DirectoryFault;
 impl ClusterHandler {
     pub(super) fn backup_schedule(&self) -> Option<BackupSchedule> {
         self.cluster.read(|state| Some(BackupSchedule::new(&state.backups.as_ref()?.schedule, now_ms())))
+    }
+
+    pub(super) fn missing_schedule_warning(&self) -> Option<ClusterWarning> {
+        let is_missing = self.cluster.read(|state| state.backups.is_none());
+        (is_missing && !self.settings.current().config.backups_optional).then(|| ClusterWarning {
+            severity: Severity::Warning,
+            title: "No backups are scheduled".to_owned(),
+            advice: "Run `atoll cluster backup-schedule set`, or dismiss this warning with `atoll cluster config set \
+                     backups_optional=true`."
+                .to_owned(),
+            page: "backup".to_owned(),
+        })
     }
 
     pub(super) fn require_backup_schedule(&self) -> Result<BackupSchedule, OpError> {

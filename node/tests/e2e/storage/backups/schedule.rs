@@ -67,6 +67,11 @@ pub(super) fn to_a_directory() {
         cluster.world.cluster.stop(1).unwrap();
         cluster.world.cluster.restart_as(1, atoll).unwrap();
     };
+    let warns = || cluster.atoll(&["status", "--output", "table"]).1.contains("No backups are scheduled");
+    assert!(warns());
+    cluster.atoll(&["cluster", "config", "set", "backups_optional=true"]);
+    assert!(!warns());
+    cluster.atoll(&["cluster", "config", "unset", "backups_optional"]);
 
     chmod(storage.dir.path(), 0o555);
     assert_refused(0, "n1 cannot write to it");
@@ -74,9 +79,11 @@ pub(super) fn to_a_directory() {
     restart_as(&storage.unshared_atoll);
     assert_refused(1, "n1 does not share it");
     assert_refused(0, "n2 does not share it");
+    assert!(warns());
 
     restart_as(Path::new(ATOLL));
     assert_eq!(storage.schedule(&cluster, 1).0, 204);
+    cluster.world.eventually(TIMEOUT, || (!warns(), ()));
 }
 
 pub(super) fn lost_mount() {
