@@ -118,6 +118,8 @@ pub enum StreamHeader {
     Removal,
     /// Asks whether the receiver shares the sender's backup directory.
     BackupDirectory,
+    /// Waits for the receiver's uploads to mounted buckets.
+    BucketUploads,
 }
 
 impl StreamHeader {
@@ -143,6 +145,7 @@ impl StreamHeader {
             | StreamHeader::Activity
             | StreamHeader::Backup
             | StreamHeader::BackupDirectory
+            | StreamHeader::BucketUploads
             | StreamHeader::RestorePoint
             | StreamHeader::Drain
             | StreamHeader::Events

@@ -3,6 +3,7 @@
 
 mod assignments;
 mod background_saves;
+pub mod bucket_uploads;
 pub mod buckets;
 pub mod build_watcher;
 pub mod captures;

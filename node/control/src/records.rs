@@ -136,6 +136,7 @@ impl Records {
             record: record.clone(),
             last_activity_at_ms: self.last_use()(sandbox_id, record),
             build: None,
+            pending_uploads: None,
             is_failing_over: state.is_failing_over(record),
             volumes_without_locks: Vec::new(),
         }

@@ -2,6 +2,7 @@
 
 pub(crate) mod access;
 mod base_images;
+mod bucket_uploads;
 pub(crate) mod claim;
 pub(crate) mod create;
 mod cross_region_fork;

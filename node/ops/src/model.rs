@@ -323,6 +323,9 @@ pub struct SandboxView {
     /// See [`atoll_consensus::state::region::RegionState::volumes_without_locks`]. Set only by creates and forks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes_without_locks: Vec<String>,
+    /// Describes the files that have not reached their buckets. Set only by stops and deletes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pending_uploads: Option<String>,
 }
 
 /// A volume: its backing sandbox, and its disk usage if its node reported it.

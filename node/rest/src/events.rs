@@ -163,6 +163,7 @@ fn published_view(
         record: record.clone(),
         last_activity_at_ms: record.updated_at_ms,
         build: build_of(catalogue, record),
+        pending_uploads: None,
         is_failing_over: state.is_failing_over(record),
         volumes_without_locks: Vec::new(),
     }))

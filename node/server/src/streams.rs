@@ -12,6 +12,7 @@ use atoll_cluster::membership::heartbeat::{
 };
 use atoll_cluster::membership::peers::Peers;
 use atoll_cluster::membership::reachability::serve_dial_back;
+use atoll_cluster::owner::bucket_uploads::serve_bucket_uploads;
 use atoll_cluster::owner::claims::Claims;
 use atoll_cluster::owner::moves::{LocalMover, serve_drain};
 use atoll_cluster::owner::restore_point_trigger::RestorePointTrigger;
@@ -155,6 +156,7 @@ impl Streams {
             StreamHeader::RegionProbe => self.services()?.region_links.serve(stream).await,
             StreamHeader::AccessList => self.services()?.region_links.revocations.serve(stream).await,
             StreamHeader::Drain => serve_drain(&self.moves, stream).await,
+            StreamHeader::BucketUploads => serve_bucket_uploads(&self.moves, stream).await,
             StreamHeader::Events => self.services()?.events.serve(stream).await,
             StreamHeader::Cause => {
                 serve_trace_context(self.services()?.sandboxes.runner.parent_spans(), stream).await

@@ -52,6 +52,7 @@ fn main() -> ExitCode {
         clients::e2b::own_cluster::tests(),
         observability::traces::tests(),
         storage::bucket::tests(),
+        storage::buckets::tests(),
         storage::node_disk::tests(),
         storage::backups::tests(),
         internet::tests(Suite::Default, network::secrets::TESTS),

@@ -117,6 +117,7 @@ pub fn groups() -> Vec<Group> {
 
 /// New tests belong here, because installed clusters use gVisor. The suite `slow` repeats them on the shared kernel.
 const ON_GVISOR: &[&[TestCase]] = &[
+    buckets::GVISOR_TESTS,
     checkpoints::TESTS,
     cli::first_steps::TESTS,
     commands::TESTS,

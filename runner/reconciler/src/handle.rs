@@ -11,8 +11,8 @@ use atoll_api::egress::{EgressEvent, EgressLog};
 use atoll_api::ids::{Generation, ImageRef, SandboxId};
 use atoll_images::ImageSource;
 use atoll_runtime::{
-    ByteStream, CommittedImage, Finding, Flush, Incarnation, Outgoing, Runtime, RuntimeError, SyncCount,
-    Unsupported, blocking,
+    ByteStream, CommittedImage, Finding, Flush, Incarnation, Outgoing, PendingUploads, Runtime, RuntimeError,
+    SyncCount, Unsupported, UploadScope, blocking,
 };
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -435,6 +435,16 @@ impl RunnerHandle {
     /// See [`atoll_runtime::Runtime::release_standby`].
     pub async fn release_standby(&self) -> Result<(), RuntimeError> {
         self.runtime.release_standby().await
+    }
+
+    /// See [`atoll_runtime::BucketMounts::wait_for_uploads`].
+    pub async fn wait_for_uploads(
+        &self,
+        scope: UploadScope,
+        timeout: Duration,
+    ) -> Result<Vec<PendingUploads>, RuntimeError> {
+        let Some(mounts) = self.runtime.bucket_mounts() else { return Ok(Vec::new()) };
+        mounts.wait_for_uploads(scope, timeout).await
     }
 
     /// Cancels a [`RunnerHandle::release`] and resumes the sandbox.

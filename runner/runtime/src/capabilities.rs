@@ -143,6 +143,31 @@ pub trait BucketMounts: Send + Sync {
         incarnation: Incarnation,
         buckets: &[BucketMount],
     ) -> Result<(), RuntimeError>;
+    /// Waits until the files that have been written so far are in their buckets, and returns what remains after
+    /// `timeout`.
+    async fn wait_for_uploads(
+        &self,
+        scope: UploadScope,
+        timeout: Duration,
+    ) -> Result<Vec<PendingUploads>, RuntimeError>;
+}
+
+/// The files for which [`BucketMounts::wait_for_uploads`] waits. All sandboxes of a node share a bucket's write cache.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum UploadScope {
+    All,
+    /// The files of these volumes, except those that a sandbox still has open or keeps changing.
+    ClosedFiles(Vec<SandboxId>),
+}
+
+/// The files of one volume that are only in this node's write cache.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PendingUploads {
+    pub volume: SandboxId,
+    pub files: usize,
+    /// False if the bucket's client has exited. The next mount starts another, which resumes the uploads.
+    pub is_retrying: bool,
+    pub last_error: Option<String>,
 }
 
 /// Freezes sandboxes that write while the host's disk is nearly full.

@@ -29,7 +29,7 @@ mod uptime;
 pub use blocking::blocking;
 pub use capabilities::{
     BucketMounts, Changes, Checkpoints, DiskPressure, EgressTraffic, EngineCommits, Flush, IndexedLayers,
-    MemoryImages, Outgoing, RunnerConnection, SelfTest, Unsupported,
+    MemoryImages, Outgoing, PendingUploads, RunnerConnection, SelfTest, Unsupported, UploadScope,
 };
 pub use daemon_sample::DaemonSample;
 pub use disk_space::{DiskSpace, NoSpace, SpaceMeter};

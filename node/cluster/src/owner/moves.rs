@@ -27,7 +27,7 @@ use atoll_mesh::link::Link;
 use atoll_mesh::stream::{StreamHeader, call, read_message, respond};
 use atoll_ops::cluster::DrainNode;
 use atoll_ops::{DrainStep, MovedSandbox};
-use atoll_runtime::{Incarnation, RuntimeError};
+use atoll_runtime::{Incarnation, RuntimeError, UploadScope};
 use atoll_store::replicator::Replicator;
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
@@ -41,6 +41,8 @@ use crate::membership::peers::Peers;
 const STEP_TIMEOUT: Duration = Duration::from_secs(35);
 /// The runner continues to destroy its standby instances after this timeout.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the last step waits for uploads to mounted buckets.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(20);
 const MAX_NAMES: usize = 100;
 const MAX_REQUEST_BYTES: usize = 1024;
 
@@ -131,7 +133,7 @@ impl Mover {
         if !dry_run && requested.is_none() {
             mover.release_standby().await;
         }
-        let (next, drain, unmovable, restarting, volumes_left, mut only_here) =
+        let (next, drain, mut unmovable, restarting, volumes_left, mut only_here) =
             mover.owner.region.read(|state| {
                 let mut drain = match requested {
                     Some(_) => Drain::without_groups(state, mover.owner.me),
@@ -177,10 +179,26 @@ impl Mover {
                 Some(MovedSandbox { sandbox_id, name, to, interruption_ms, restarted })
             }
         };
-        let only_here_names = mover.owner.region.read(|state| {
+        let mut only_here_names: Vec<String> = mover.owner.region.read(|state| {
             let records = only_here.iter().filter_map(|sandbox_id| state.sandboxes.get(sandbox_id));
             records.take(MAX_NAMES).map(|record| record.name.clone()).collect()
         });
+        if moved.is_none() && requested.is_none() && drain.movable.is_empty() {
+            let timeout = if dry_run { Duration::ZERO } else { UPLOAD_TIMEOUT };
+            let backlogs = mover.owner.wait_for_uploads(UploadScope::All, timeout).await;
+            let backlogs = backlogs.unwrap_or_else(|reason| {
+                unmovable.push(format!("pending uploads to buckets, if there are any: {reason}"));
+                Vec::new()
+            });
+            for (volume, description) in backlogs {
+                only_here.insert(volume);
+                only_here_names
+                    .extend(mover.owner.cluster.read(|state| Some(state.buckets.get(&volume)?.name.clone())));
+                unmovable.push(description);
+            }
+            only_here_names.truncate(MAX_NAMES);
+            unmovable.truncate(MAX_NAMES);
+        }
         Ok(DrainStep {
             moved,
             left: drain.movable.len() as u32,

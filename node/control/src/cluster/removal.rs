@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 
 use atoll_api::ids::{NodeId, RegionName, SandboxId};
 use atoll_cluster::membership::removal::confirm_removal;
+use atoll_cluster::owner::bucket_uploads::{UploadScope, wait_for_uploads};
 use atoll_cluster::owner::restore_point_trigger::{Purpose, Scheduled};
 use atoll_common::clock::now_ms;
 use atoll_consensus::state::cluster::ClusterCommand;
-use atoll_consensus::state::region::{RegionCommand, RemovalLock, RemovalRisk, SandboxRecord};
+use atoll_consensus::state::region::{NodeHealth, RegionCommand, RemovalLock, RemovalRisk, SandboxRecord};
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::stream::{StreamHeader, read_message, respond};
 use atoll_ops::cluster::CheckReplication;
@@ -28,6 +29,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(25);
 /// Much longer than the check and the commit, to allow for clock skew.
 const LOCK_TTL_MS: u64 = 120_000;
 const UNLOCK_TIMEOUT: Duration = Duration::from_secs(3);
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_REQUEST_BYTES: usize = 1024;
 const MAX_NAMED_LOSSES: usize = 10;
 
@@ -146,7 +148,19 @@ impl ClusterHandler {
                 break;
             }
         }
-        Ok(losses)
+        if losses.is_empty() { self.pending_uploads(node_id).await } else { Ok(losses) }
+    }
+
+    /// Waits for the node's uploads to mounted buckets, and describes those that remain. Only the node knows them.
+    async fn pending_uploads(&self, node_id: NodeId) -> Losses {
+        let is_up = self
+            .region
+            .read(|state| state.nodes.get(&node_id).is_some_and(|node| node.health != NodeHealth::Down));
+        if !is_up || self.cluster.read(|state| state.buckets.is_empty() || !state.is_upgraded()) {
+            return Ok(Vec::new());
+        }
+        let backlogs = wait_for_uploads(&*self.link, node_id, UploadScope::All, UPLOAD_TIMEOUT).await?;
+        Ok(backlogs.into_iter().map(|(_, description)| description).collect())
     }
 
     /// Asks the owner, which also starts to save a disk that has changed.

@@ -100,7 +100,13 @@ impl RegionHandler {
         let unsaved = settled.as_ref().filter(|current| self.stop_needs_restore_point(&current.record));
         disks.extend(unsaved.map(|current| Disk::new(current.sandbox_id, &current.record)));
         let has_saved = !disks.is_empty();
-        let saved = self.disks.save(disks, deadline).await;
+        let uploads = async {
+            match &settled {
+                Some(current) => self.pending_uploads(&current.record, deadline).await,
+                None => self.pending_uploads_after_deletion(view.sandbox_id, &view.record, deadline).await,
+            }
+        };
+        let (saved, pending_uploads) = tokio::join!(self.disks.save(disks, deadline), uploads);
         let mut view = match settled {
             Some(current) if has_saved => self.find(caller, &current.sandbox_id.into()).unwrap_or(current),
             Some(current) => current,
@@ -126,7 +132,7 @@ impl RegionHandler {
                 view.record.storage.restore_point_failure = Some(failure);
             }
         }
-        Ok(view)
+        Ok(with_pending_uploads(view, pending_uploads))
     }
 
     /// Returns whether a stop cannot rely on its final restore point: a start has cancelled that, or the sandbox had
@@ -168,12 +174,18 @@ impl RegionHandler {
             })
             .await?;
         let view = reject_if_lost(settled.ok_or_else(|| not_found(&sandbox))?)?;
-        if matches!(view.record.phase, Phase::Failed { .. }) || !self.disks.can_replicate() {
+        if matches!(view.record.phase, Phase::Failed { .. }) {
             return Ok(view);
         }
-        disks.push(Disk::new(view.sandbox_id, &view.record));
-        self.disks.save(disks, deadline).await?;
-        self.find(caller, &view.sandbox_id.into())
+        let can_replicate = self.disks.can_replicate();
+        if can_replicate {
+            disks.push(Disk::new(view.sandbox_id, &view.record));
+            self.disks.save(disks, deadline).await?;
+        }
+        if let Some(pending) = self.pending_uploads(&view.record, deadline).await {
+            return Err(OpError::unavailable(format!("the sandbox is paused, but not saved: {pending}"), 5));
+        }
+        if can_replicate { self.find(caller, &view.sandbox_id.into()) } else { Ok(view) }
     }
 
     pub(crate) async fn delete(
@@ -186,15 +198,31 @@ impl RegionHandler {
         info!(sandbox_id = %view.sandbox_id, "deleted");
         // Volumes outlive the sandbox. The deletion cannot be undone, so it succeeds even if they are not saved.
         let volumes = self.disks.volumes_to_save(&view.record);
-        if let Err(unsaved) = self.disks.save(volumes, Instant::now() + DELETE_SAVE_TIMEOUT).await {
+        let deadline = Instant::now() + DELETE_SAVE_TIMEOUT;
+        let (saved, pending_uploads) = tokio::join!(
+            self.disks.save(volumes, deadline),
+            self.pending_uploads_after_deletion(view.sandbox_id, &view.record, deadline)
+        );
+        if let Err(unsaved) = saved {
             warn!(sandbox_id = %view.sandbox_id, %unsaved, "a deleted sandbox's changes to a volume are not saved yet");
         }
-        Ok(self.deleted(caller, view))
+        Ok(with_pending_uploads(self.deleted(caller, view), pending_uploads))
     }
 
     pub(crate) async fn set_desired(&self, sandbox_id: SandboxId, desired: Desired) -> Result<(), OpError> {
         self.propose(RegionCommand::SetDesired { sandbox_id, desired, now_ms: now_ms(), reason: None }).await
     }
+}
+
+/// Makes the response's backup state and a warning report the files that have not reached their buckets.
+fn with_pending_uploads(mut view: SandboxView, pending_uploads: Option<String>) -> SandboxView {
+    if let Some(reason) = pending_uploads.clone() {
+        view.record
+            .storage
+            .restore_point_failure
+            .get_or_insert(RestorePointFailure { reason, at_ms: now_ms() });
+    }
+    SandboxView { pending_uploads, ..view }
 }
 
 fn reject_if_lost(view: SandboxView) -> Result<SandboxView, OpError> {

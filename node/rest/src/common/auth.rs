@@ -81,6 +81,11 @@ impl Requester {
             let sets_memory = memory_size::is_set_by(&op);
             let may_cold_start = cold_starts::may_follow(&op);
             let response = self.state.control.perform(&self.caller, &self.request_id, op).await?;
+            if let OpResponse::Sandbox(view) = &response
+                && let Some(pending) = &view.pending_uploads
+            {
+                self.warn(pending.clone());
+            }
             if sets_memory {
                 memory_size::check(self, &response).await;
             }

@@ -4,19 +4,29 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use atoll_api::warning;
+use atoll_testkit::Suite;
 use atoll_testkit::s3::{ACCESS_KEY_ID, BUCKET, S3, SECRET_KEY};
+use libtest_mimic::Trial;
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::TestCase;
+use super::durability::cluster::Cluster;
 use crate::harness::world::{EU, US, World};
+use crate::{TestCase, catch_panic};
 
 pub const TESTS: &[TestCase] = &[
     ("sandboxes_of_all_regions_share_a_bucket", shared),
     ("unusable_bucket_is_rejected_with_a_reason", invalid_buckets),
 ];
 
+pub const GVISOR_TESTS: &[TestCase] = &[("a_stop_pause_or_delete_waits_for_bucket_uploads", awaited_uploads)];
+
 pub const DOCKER_TESTS: &[TestCase] = &[("docker_rejects_bucket_mounts", on_docker)];
+
+pub fn tests() -> Vec<Trial> {
+    vec![Suite::Faults.test("buckets::files_that_miss_their_bucket_are_reported", || catch_panic(outage))]
+}
 
 const DATA: &str = "/home/daytona/data";
 /// Writes are uploaded after one second, and other mounts poll every five seconds.
@@ -129,6 +139,77 @@ fn shared(world: &World) {
     world.get(2, &path).expect(404);
     assert!(!world.get(US, "/volumes").expect(200).body.contains(&volume.id));
     assert!(object.exists(), "the bucket keeps its files");
+}
+
+fn awaited_uploads(world: &World) {
+    let service = Service::start();
+    let volume = Volume::new(world, "results", service.bucket(json!({})));
+    let uploaded = |key: &str| fs::read_to_string(service.object(key)).unwrap_or_default();
+    // A regular volume keeps two sandboxes on one node.
+    let pin =
+        world.api(0, Method::POST, "/volumes", Some(json!({ "name": "results-pin" }))).expect(200).json();
+    let pin = Volume { world, id: pin["id"].as_str().unwrap().to_owned() };
+    let mut body = with_mount(&volume.id, json!({}));
+    body["volumes"].as_array_mut().unwrap().push(json!({ "volumeId": pin.id, "mountPath": "/pin" }));
+    let [sandbox, neighbor] = [body.clone(), body].map(|body| world.create_with(0, body));
+    let run = |sandbox, script: &str| {
+        assert_eq!(world.exec(0, sandbox, &format!("sh -c 'cd {DATA} && {script}'")), (0, String::new()));
+    };
+    let in_background = |script: &str, file: &str| {
+        format!("({script}) >/dev/null 2>&1 & until test -s {DATA}/{file}; do sleep 0.1; done")
+    };
+    let hold_open =
+        |file: &str| in_background(&format!("exec 3>{file}; echo open >&3; exec sleep 999"), file);
+    let request = |method: Method, action: &str| {
+        let response = world.api(1, method, &format!("/sandbox/{}{action}", sandbox.id), None).expect(200);
+        assert!(!response.headers.contains_key(warning::HEADER), "{:?}", response.headers);
+        assert_ne!(response.json()["backupState"], "Error", "{}", response.body);
+    };
+
+    run(&sandbox, "echo paused >paused");
+    request(Method::POST, "/pause");
+    assert_eq!(uploaded("paused"), "paused\n");
+    request(Method::POST, "/start");
+
+    // The files that a neighbor is using never finish uploading, and must not count against this sandbox.
+    run(&neighbor, &hold_open("log"));
+    run(&neighbor, &in_background("while :; do echo . >>heartbeat; sleep 0.3; done", "heartbeat"));
+    run(&sandbox, &hold_open("stopped"));
+    request(Method::POST, "/stop");
+    assert_eq!(uploaded("stopped"), "open\n");
+
+    request(Method::POST, "/start");
+    run(&sandbox, &hold_open("deleted"));
+    request(Method::DELETE, "");
+    assert_eq!((uploaded("deleted"), uploaded("log")), ("open\n".to_owned(), String::new()));
+}
+
+fn outage() {
+    let (mut cluster, mut service) = (Cluster::start_on_gvisor(3), Service::start());
+    cluster.wait_for_voters();
+    cluster.post("/api/volumes", json!({ "name": "store", "bucket": service.bucket(json!({})) }));
+    let id = cluster.create(with_mount("store", json!({})));
+    let (node, node_id) = (cluster.owner(&id).unwrap(), cluster.sandbox(&id)["runnerId"].take());
+    let at_risk = format!("volume store: 1 file is only on {node} and not yet in the bucket");
+    let hold_open = "(exec 3>file; echo late >&3; exec sleep 999) >/dev/null 2>&1";
+    cluster.exec(&id, &format!("cd {DATA}; {hold_open} & until test -s {DATA}/file; do sleep 0.1; done"));
+    service.s3.stop();
+
+    let stopped = cluster.act(&id, "stop");
+    assert_eq!((&stopped["state"], &stopped["backupState"]), (&json!("stopped"), &json!("Error")));
+    assert!(stopped["backupErrorReason"].as_str().unwrap().contains(&at_risk), "{stopped}");
+    let (_, warnings) = cluster.atoll(&["sandbox", "delete", &id]);
+    assert!(warnings.contains(&at_risk), "{warnings}");
+    let (output, warnings) = cluster.atoll(&["node", "drain", &node]);
+    assert!(output.contains("partly drained") && warnings.contains(&at_risk), "{output}{warnings}");
+    let removal =
+        cluster.request(Method::DELETE, &format!("/api/cluster/nodes/{}", node_id.as_str().unwrap()));
+    let refusal = cluster.world.send(removal).expect(409).body;
+    assert!(refusal.contains(&at_risk), "{refusal}");
+
+    service.s3.resume().unwrap();
+    cluster.leave(&node);
+    assert_eq!(fs::read_to_string(service.object("file")).unwrap(), "late\n");
 }
 
 fn invalid_buckets(world: &World) {

@@ -18,6 +18,7 @@ mod providers;
 mod proxy;
 mod relay;
 mod rootfs;
+mod write_cache;
 
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -37,15 +38,17 @@ use parking_lot::Mutex;
 use rustix::fs::{FlockOperation, Mode, OFlags, flock, open};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
 
-use self::client::{ControlRequest, Ready, Setup, has_pending_uploads};
+use self::client::{ControlRequest, Ready, Setup};
 use self::http_proxy::HttpProxy;
 use self::mount::{Failure, MountRequest, Mounted};
 use self::providers::Provider;
+use self::write_cache::{Backlog, has_pending_uploads};
 use super::admission;
 use super::channel;
 use super::isolation::IDS_PER_SANDBOX;
 use super::private_dir::ensure_private_dir;
 use super::storage::disk::{Disks, fs_dir};
+use crate::capabilities::PendingUploads;
 use crate::keyed_mutex::KeyedMutex;
 use crate::runtime::{Finding, RuntimeError, host};
 
@@ -248,6 +251,35 @@ impl Buckets {
         Ok((response, fds.pop()))
     }
 
+    /// Returns the files that wait for their upload, including those that an exited client has left behind.
+    pub(super) fn backlog(&self, bucket_id: SandboxId) -> io::Result<Backlog> {
+        let _guard = self.client_locks.lock(bucket_id);
+        let dir = self.bucket_dir(bucket_id);
+        if !dir.exists() {
+            return Ok(Backlog::default());
+        }
+        self.disks.mount(&dir)?;
+        Ok(Backlog::scan(&fs_dir(&dir).join("upper")))
+    }
+
+    /// Returns `None` if the backlog is empty.
+    pub(super) fn describe(
+        &self,
+        bucket_id: SandboxId,
+        backlog: &Backlog,
+    ) -> io::Result<Option<PendingUploads>> {
+        if backlog.is_empty() {
+            return Ok(None);
+        }
+        let dir = self.bucket_dir(bucket_id);
+        Ok(Some(PendingUploads {
+            volume: bucket_id,
+            files: backlog.len(),
+            is_retrying: !has_exited(&dir)?,
+            last_error: fs::read_to_string(dir.join(LAST_ERROR_FILE)).ok().filter(|text| !text.is_empty()),
+        }))
+    }
+
     /// Returns the directories of the write caches' disks.
     pub(crate) fn cache_dirs(&self) -> io::Result<Vec<PathBuf>> {
         Ok(self.bucket_ids()?.into_iter().map(|bucket_id| self.bucket_dir(bucket_id)).collect())
@@ -327,7 +359,7 @@ impl Buckets {
         fs::metadata(dir.join(LOCK)).and_then(|lock| lock.modified()).ok()
     }
 
-    fn bucket_ids(&self) -> io::Result<Vec<SandboxId>> {
+    pub(super) fn bucket_ids(&self) -> io::Result<Vec<SandboxId>> {
         let ids = fs::read_dir(&self.dir)?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
         Ok(ids.collect())
     }

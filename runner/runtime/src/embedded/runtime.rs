@@ -2,6 +2,7 @@
 
 mod adoption;
 mod background;
+mod bucket_uploads;
 mod checkpoints;
 mod cleanup;
 mod egress;
@@ -46,7 +47,7 @@ use super::standby::Standby;
 use crate::blocking::blocking;
 use crate::capabilities::{
     BucketMounts, Checkpoints, DiskPressure, EgressTraffic, EngineCommits, IndexedLayers, MemoryImages,
-    RunnerConnection, SelfTest,
+    PendingUploads, RunnerConnection, SelfTest, UploadScope,
 };
 use crate::daemon_sample::DaemonSample;
 use crate::image::{Digest, Image};
@@ -664,6 +665,14 @@ impl BucketMounts for EmbeddedRuntime {
     ) -> Result<(), RuntimeError> {
         self.shared.context.buckets.update_credentials(buckets);
         Ok(())
+    }
+
+    async fn wait_for_uploads(
+        &self,
+        scope: UploadScope,
+        timeout: Duration,
+    ) -> Result<Vec<PendingUploads>, RuntimeError> {
+        self.wait_for_buckets(&scope, timeout).await
     }
 }
 

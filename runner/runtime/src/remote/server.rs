@@ -255,6 +255,12 @@ impl Server {
                 let mounts = runtime.bucket_mounts().ok_or(Unsupported::BucketMounts)?;
                 done(mounts.open_buckets(which.into(), &buckets).await)
             }
+            Call::WaitForUploads { scope, timeout } => match runtime.bucket_mounts() {
+                Some(mounts) => {
+                    Ok(Reply::PendingUploads { volumes: mounts.wait_for_uploads(scope, timeout).await? })
+                }
+                None => Ok(Reply::PendingUploads { volumes: Vec::new() }),
+            },
             Call::Start { which } => {
                 self.lease.ensure(which.into())?;
                 runtime.start(which.into()).await?;
@@ -468,6 +474,7 @@ fn mutated_sandbox(call: &Call) -> Option<Incarnation> {
         | Call::EgressLog { .. }
         | Call::RecordEgress { .. }
         | Call::OpenBuckets { .. }
+        | Call::WaitForUploads { .. }
         | Call::Teardown => None,
     }
 }

@@ -3,6 +3,7 @@
 
 use std::net::SocketAddrV4;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use atoll_api::buckets::BucketMount;
 use atoll_api::egress::{EgressEvent, EgressLog};
@@ -12,7 +13,7 @@ use atoll_api::runner::{RunnerEgress, RunnerSpec};
 use atoll_api::sandbox::Resources;
 use serde::{Deserialize, Serialize};
 
-use crate::capabilities::Flush;
+use crate::capabilities::{Flush, PendingUploads, UploadScope};
 use crate::daemon_sample::DaemonSample;
 use crate::image::{CommittedImage, Digest, Image, Layer, LayerFormat};
 use crate::layer_part::{LayerEvent, LayerPart, ObjectId};
@@ -182,6 +183,10 @@ pub(super) enum Call {
         isolation: Isolation,
     },
     ReleaseStandby,
+    WaitForUploads {
+        scope: UploadScope,
+        timeout: Duration,
+    },
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -263,6 +268,9 @@ pub(super) enum Reply {
         bytes: Option<u64>,
     },
     DaemonSample(DaemonSample),
+    PendingUploads {
+        volumes: Vec<PendingUploads>,
+    },
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -445,6 +453,7 @@ impl Call {
             Call::EgressLog { .. } => "egress_log",
             Call::RecordEgress { .. } => "record_egress",
             Call::OpenBuckets { .. } => "open_buckets",
+            Call::WaitForUploads { .. } => "wait_for_uploads",
             Call::Suspend { .. } => "suspend",
             Call::Memory { .. } => "memory",
             Call::Recall { .. } => "recall",

@@ -135,7 +135,7 @@ fn list_unsaved(step: &DrainStep) -> String {
     let lines = step
         .only_here_names
         .iter()
-        .map(|name| format!("sandbox {name}: its latest changes are on this node only"));
+        .map(|name| format!("sandbox or volume {name}: its latest changes are on this node only"));
     list(lines, step.only_here as usize)
 }
 

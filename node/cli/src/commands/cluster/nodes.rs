@@ -74,7 +74,7 @@ pub async fn drain(args: &NodeArgs, strict: bool) -> Result<()> {
     let last = move_sandboxes(args, strict).await?;
     ensure!(
         !strict || is_drained(&last),
-        "{} has sandboxes or volumes that cannot move; stop those sandboxes and drain the node again",
+        "{} has sandboxes or volumes that cannot move; stop those sandboxes or wait for those uploads, and drain the node again",
         args.node
     );
     Ok(())

@@ -8,11 +8,10 @@
 //! ```
 
 use std::collections::HashMap;
-use std::ffi::{CString, OsStr};
+use std::ffi::CString;
 use std::fs::{self, File};
-use std::io::{self, Read};
+use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
@@ -22,7 +21,7 @@ use std::time::{Duration, Instant};
 use atoll_api::buckets::BucketAccess;
 use ipnet::IpNet;
 use parking_lot::Mutex;
-use rustix::fs::{CWD, Dir, FileType, FlockOperation, Mode, OFlags, ResolveFlags, flock, openat2, statvfs};
+use rustix::fs::{CWD, FlockOperation, flock, statvfs};
 use rustix::mount::{OpenTreeFlags, open_tree};
 use rustix::net::sockopt::{set_socket_recv_buffer_size_force, set_socket_send_buffer_size_force};
 use rustix::net::{
@@ -42,6 +41,7 @@ use super::providers::Provider;
 use super::proxy::{self, ServiceProxy};
 use super::relay::{Message, Relay, RequestAction, ResponseAction};
 use super::rootfs::{self, CACHE, MOUNT_POINT, NEW_ROOT, PATH};
+use super::write_cache::has_pending_uploads;
 use super::{CACHE_GIB_MAX, CONTROL, LAST_ERROR_FILE, LOCK};
 use crate::embedded::channel;
 use crate::embedded::spawn::zygote::{detach_runtime_mounts, reset_priority};
@@ -61,8 +61,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 const SHUTDOWN_UPLOAD_TIMEOUT: Duration = Duration::from_secs(10);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Size limit for rclone's per-file metadata, which lists the cached ranges.
-const METADATA_BYTES_MAX: u64 = 16 << 20;
 /// Time for the previous client to finish exiting.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -440,46 +438,6 @@ fn terminate(rclone: &mut Child) {
     let _ = rclone.wait();
 }
 
-/// Returns whether rclone's metadata marks any cached file as not yet uploaded. A compromised rclone may have
-/// planted symlinks or FIFOs in the cache.
-pub(super) fn has_pending_uploads(cache: &Path) -> bool {
-    let Ok(cache) = File::open(cache) else { return false };
-    let open = |path: &Path, flags: OFlags| {
-        let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS;
-        let flags = flags | OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        openat2(&cache, path, flags, Mode::empty(), resolve).map(File::from)
-    };
-    let is_dirty = |path: &Path| {
-        let file = open(path, OFlags::empty())
-            .ok()
-            .filter(|file| file.metadata().is_ok_and(|metadata| metadata.is_file()));
-        let mut text = Vec::new();
-        let read = file.map(|file| file.take(METADATA_BYTES_MAX).read_to_end(&mut text));
-        matches!(read, Some(Ok(_)))
-            && serde_json::from_slice(&text).is_ok_and(|CacheMetadata { dirty }| dirty)
-    };
-    let mut dirs = vec![PathBuf::from("vfsMeta")];
-    while let Some(dir) = dirs.pop() {
-        let entries = open(&dir, OFlags::DIRECTORY).and_then(Dir::new);
-        for entry in entries.into_iter().flatten().flatten() {
-            let name = OsStr::from_bytes(entry.file_name().to_bytes());
-            let path = dir.join(name);
-            match entry.file_type() {
-                FileType::Directory if name != "." && name != ".." => dirs.push(path),
-                FileType::RegularFile if is_dirty(&path) => return true,
-                _ => {}
-            }
-        }
-    }
-    false
-}
-
-#[derive(Deserialize)]
-struct CacheMetadata {
-    #[serde(rename = "Dirty", default)]
-    dirty: bool,
-}
-
 /// Acts as rclone's `fusermount`, passing it the relay socket instead of a FUSE device. Unmounting is a
 /// no-op.
 pub(super) fn run_fusermount(args: &[String]) -> io::Result<()> {
@@ -513,24 +471,5 @@ mod tests {
         let value = |name: &str| command.get_envs().find(|(key, _)| *key == name).unwrap().1.unwrap();
         assert_eq!(value("RCLONE_CONFIG_BUCKET_SECRET_ACCESS_KEY"), "k\"'; x");
         assert_eq!(value("RCLONE_CONFIG_BUCKET_REGION"), "--config=x");
-    }
-
-    #[test]
-    fn detects_pending_uploads() {
-        let dir = tempfile::tempdir().unwrap();
-        assert!(!has_pending_uploads(dir.path()));
-        let metadata_dir = dir.path().join("vfsMeta/bucket/b/deep");
-        fs::create_dir_all(&metadata_dir).unwrap();
-        fs::write(metadata_dir.join("saved"), "{\n\t\"Size\": 6,\n\t\"Dirty\": false\n}").unwrap();
-        fs::write(metadata_dir.join("odd"), "\"Dirty\": true").unwrap();
-        assert!(!has_pending_uploads(dir.path()));
-        let outside = tempfile::tempdir().unwrap();
-        fs::write(outside.path().join("note"), "{\"Dirty\": true}").unwrap();
-        std::os::unix::fs::symlink(outside.path().join("note"), metadata_dir.join("link")).unwrap();
-        std::os::unix::fs::symlink(outside.path(), metadata_dir.join("folder")).unwrap();
-        rustix::fs::mkfifoat(CWD, metadata_dir.join("pipe"), Mode::RUSR).unwrap();
-        assert!(!has_pending_uploads(dir.path()));
-        fs::write(metadata_dir.join("new"), "{\n\t\"Size\": 6,\n\t\"Dirty\": true\n}").unwrap();
-        assert!(has_pending_uploads(dir.path()));
     }
 }

@@ -10,7 +10,7 @@ use futures_util::{StreamExt, stream};
 use super::lifecycle::thaw_volume_users;
 use super::{EmbeddedRuntime, TEARDOWN_CONCURRENCY};
 use crate::blocking::blocking;
-use crate::capabilities::MemoryImages;
+use crate::capabilities::{MemoryImages, UploadScope};
 use crate::embedded::sandbox::Sandbox;
 use crate::embedded::storage::disk::fs_dir;
 use crate::runtime::{HaltMode, Incarnation, Runtime, RuntimeError, host};
@@ -20,6 +20,7 @@ const SUSPEND_TIMEOUT: Duration = Duration::from_secs(120);
 /// Saves are limited by the disk. With a few at a time, most are complete if the time runs out.
 const SUSPEND_CONCURRENCY: usize = 4;
 const STOP_GRACE_MS: u64 = 5_000;
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(10);
 
 type Running = (Incarnation, Arc<Sandbox>);
 
@@ -44,6 +45,10 @@ impl EmbeddedRuntime {
         }
         for_each(&running, TEARDOWN_CONCURRENCY, "stop", |each| self.stop_unless_suspended(each)).await;
         for_each(&running, TEARDOWN_CONCURRENCY, "sync", |(_, sandbox)| sync_disk(sandbox)).await;
+        match self.wait_for_buckets(&UploadScope::All, UPLOAD_TIMEOUT).await {
+            Ok(pending) if pending.is_empty() => {}
+            pending => tracing::warn!(?pending, "some files may reach their buckets only at the next mount"),
+        }
 
         self.shared.standby.close().await;
         let suspended = running.iter().filter(|(_, sandbox)| sandbox.record().is_suspended).count();

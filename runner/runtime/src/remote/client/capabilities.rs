@@ -14,7 +14,7 @@ use atoll_api::isolation::Isolation;
 use super::{RemoteRuntime, Response, into_tcp_stream, layer, unexpected};
 use crate::capabilities::{
     BucketMounts, Changes, Checkpoints, DiskPressure, EgressTraffic, EngineCommits, Flush, IndexedLayers,
-    MemoryImages, Outgoing, RunnerConnection, SelfTest,
+    MemoryImages, Outgoing, PendingUploads, RunnerConnection, SelfTest, UploadScope,
 };
 use crate::image::{CommittedImage, Digest, Image, Layer, LayerFormat};
 use crate::layer_part::{LayerEvent, LayerPart, ObjectId};
@@ -213,6 +213,17 @@ impl BucketMounts for RemoteRuntime {
         buckets: &[BucketMount],
     ) -> Result<(), RuntimeError> {
         self.call_unit(Call::OpenBuckets { which: incarnation.into(), buckets: buckets.to_vec() }).await
+    }
+
+    async fn wait_for_uploads(
+        &self,
+        scope: UploadScope,
+        timeout: Duration,
+    ) -> Result<Vec<PendingUploads>, RuntimeError> {
+        match self.call(Call::WaitForUploads { scope, timeout }).await?.reply {
+            Reply::PendingUploads { volumes } => Ok(volumes),
+            other => Err(unexpected(&other)),
+        }
     }
 }
 
