@@ -52,8 +52,10 @@ pub(crate) async fn set_timeout(
 }
 
 #[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub(crate) struct PauseRequest {
     memory: Option<bool>,
+    require_healthy_guest: Option<bool>,
 }
 
 pub(crate) async fn pause(
@@ -68,6 +70,10 @@ pub(crate) async fn pause(
             requester.perform(ops::TakeRestorePoint { sandbox: view.sandbox_id.into() }).await?;
         }
         return Err(OpError::Conflict("the sandbox is already paused".to_owned()).into());
+    }
+    if request.require_healthy_guest == Some(true) {
+        // A hung daemon is noticed only after a request, so this makes one. It fails with 503, as in E2B's API.
+        requester.perform(ops::Metrics { sandbox: view.sandbox_id.into() }).await?;
     }
     let paused = match request.memory {
         Some(false) => stop(&requester, &view).await.and_then(|stopped| Ok(require_saved(stopped)?)),

@@ -41,6 +41,7 @@ pub fn tests() -> Vec<Trial> {
             Runtime::Gvisor,
             hung,
         ),
+        test("unresponsive::a_strict_pause_leaves_a_hung_sandbox_running", Runtime::Gvisor, strict_pause),
         test("unresponsive::commands_wait_for_a_throttled_gvisor", Runtime::Gvisor, busy),
     ]
 }
@@ -201,6 +202,27 @@ fn hung(world: &World) {
     world.atoll(&["node", "drain", &world.cluster.node(moved.owner).name]).unwrap();
     assert_healthy(moved);
     assert_eq!(metric(world), 0.0);
+}
+
+fn strict_pause(world: &World) {
+    let sandbox = world.create_and_wait(0, json!({}));
+    let pause = || {
+        let node = world.cluster.node(other_node(&sandbox));
+        let request = world.http.post(format!("{}/e2b/sandboxes/{}/pause", node.http, sandbox.id));
+        let request = request.header("x-api-key", &world.cluster.ready.api_key);
+        world.send(request.json(&json!({ "requireHealthyGuest": true })))
+    };
+
+    signal_daemon(world, &sandbox, "STOP");
+    pause().expect(503);
+    assert_eq!(info(world, &sandbox)["state"], "started");
+
+    signal_daemon(world, &sandbox, "CONT");
+    world.eventually(TIMEOUT, || {
+        let response = pause();
+        (response.status == 204, response.body)
+    });
+    assert_eq!(info(world, &sandbox)["state"], "paused");
 }
 
 /// Limits a sandbox to a millisecond of CPU time per second until it is dropped.
