@@ -187,7 +187,8 @@ impl CertificateRenewer<'_> {
             Some(hook) => ChallengeSolver::Dns { hook: Some(hook), own: self.own_dns() },
             None => self.node_solver(),
         };
-        let record = self.obtain(&self.config.names, solver).await?;
+        let current = self.cluster.read(|state| state.public_certificate.clone());
+        let record = self.obtain(&self.config.names, current.as_ref(), solver).await?;
         propose(self.cluster, AcmeCommand::PutCertificate(record)).await?;
         // Treat this as a failure, or certificates would be ordered in a tight loop.
         ensure!(!self.is_due(SystemTime::now()), "the new certificate is already due for renewal");
@@ -202,16 +203,24 @@ impl CertificateRenewer<'_> {
         OwnDns { cluster: self.cluster, prober: self.prober }
     }
 
-    async fn obtain(&self, names: &[String], solver: ChallengeSolver<'_>) -> Result<PublicCertificateRecord> {
+    async fn obtain(
+        &self,
+        names: &[String],
+        current: Option<&PublicCertificateRecord>,
+        solver: ChallengeSolver<'_>,
+    ) -> Result<PublicCertificateRecord> {
         info!(names = names.join(" "), "ordering a public certificate");
         let mut client = self.acme_client().await?;
         let public_names: Vec<PublicName> = names.iter().cloned().map(PublicName::Dns).collect();
         let (key, request) = CsrKey::generate(&public_names)?;
-        let mut chain = client.order_certificate(names, &request, solver).await;
+        let replaces = current
+            .filter(|record| record.directory == self.config.directory)
+            .and_then(|record| unseal_certificate(record, &self.secrets.current()).ok()?.renewal_id());
+        let mut chain = client.order_certificate(names, replaces.as_deref(), &request, solver).await;
         if chain.as_ref().is_err_and(acme_client::is_unknown_account) {
             info!("the ACME account no longer exists; creating another");
             client = self.create_account().await?;
-            chain = client.order_certificate(names, &request, solver).await;
+            chain = client.order_certificate(names, None, &request, solver).await;
         }
         let chain_pem = chain?;
         PublicCertificate::from_pem(&chain_pem, &key).context("parse the issued certificate")?;

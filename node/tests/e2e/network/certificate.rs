@@ -102,6 +102,7 @@ fn issue_and_renew(bin_dir: &Path) {
         (!current[0].is_empty() && current[0] != first && current[0] == current[1], current)
     });
     assert!(issued >= 2 && authority.issued() <= issued + 1, "more than one node renewed the certificate");
+    assert!(authority.log().contains("is a replacement of"), "{}", authority.log());
 
     configure_acme(&format!(
         "names = ['atoll.test', '*.p.atoll.test']\ndns_hook = '{}'",
@@ -244,7 +245,11 @@ esac
 
     /// Returns the number of certificates issued so far.
     fn issued(&self) -> usize {
-        std::fs::read_to_string(self.dir.path().join("log")).unwrap().matches("Issued certificate").count()
+        self.log().matches("Issued certificate").count()
+    }
+
+    fn log(&self) -> String {
+        std::fs::read_to_string(self.dir.path().join("log")).unwrap()
     }
 
     /// Returns a client that trusts only this CA and resolves `host` to localhost.

@@ -16,10 +16,11 @@ use bytes::{Bytes, BytesMut};
 use http_body_util::{BodyExt, Full};
 use instant_acme::{
     Account, AccountBuilder, AccountCredentials, AuthorizationStatus, BodyWrapper, BytesResponse,
-    ChallengeType, Error, ExternalAccountKey, HttpClient, Identifier, KeyAuthorization, NewAccount, NewOrder,
-    Order, OrderStatus, RetryPolicy,
+    CertificateIdentifier, ChallengeType, Error, ExternalAccountKey, HttpClient, Identifier,
+    KeyAuthorization, NewAccount, NewOrder, Order, OrderStatus, RetryPolicy,
 };
 use reqwest::redirect::Policy;
+use tracing::info;
 
 use super::dns_hook::DnsHook;
 use super::own_dns::OwnDns;
@@ -99,15 +100,15 @@ impl AcmeClient {
     }
 
     /// Completes all pending challenges and submits the CSR in `request`. Returns the PEM certificate chain.
+    /// `replaces` is the renewal ID of the current certificate.
     pub async fn order_certificate(
         &self,
         names: &[String],
+        replaces: Option<&str>,
         request: &[u8],
         solver: ChallengeSolver<'_>,
     ) -> Result<String> {
-        let ordered: Vec<_> = names.iter().map(|name| Identifier::Dns(name.clone())).collect();
-        let mut order =
-            self.account.new_order(&NewOrder::new(&ordered)).await.context("order a certificate")?;
+        let mut order = self.new_order(names, replaces).await.context("order a certificate")?;
         match solver {
             ChallengeSolver::Http => validate(&mut order, ChallengeType::Http01).await?,
             ChallengeSolver::Tls(cluster) => {
@@ -125,6 +126,22 @@ impl AcmeClient {
         }
         order.finalize_csr(request).await.context("finalize the order")?;
         order.poll_certificate(&POLL_POLICY).await.context("fetch the certificate")
+    }
+
+    /// Let's Encrypt exempts an order from its rate limits if it names the certificate that it replaces (RFC 9773).
+    async fn new_order(&self, names: &[String], replaces: Option<&str>) -> Result<Order, Error> {
+        let ordered: Vec<_> = names.iter().map(|name| Identifier::Dns(name.clone())).collect();
+        if let Some((key_id, serial)) = replaces.and_then(|id| id.split_once('.')) {
+            let replaced =
+                CertificateIdentifier { authority_key_identifier: key_id.into(), serial: serial.into() };
+            match self.account.new_order(&NewOrder::new(&ordered).replaces(replaced)).await {
+                Ok(order) => return Ok(order),
+                Err(Error::Unsupported(_)) => {}
+                // For example, another account has ordered the certificate, or an earlier order has replaced it.
+                Err(error) => info!(%error, "the CA has refused a replacement; ordering a new certificate"),
+            }
+        }
+        self.account.new_order(&NewOrder::new(&ordered)).await
     }
 }
 

@@ -61,7 +61,9 @@ impl CertificateRenewer<'_> {
             return;
         }
         let solver = ChallengeSolver::Dns { hook: None, own: self.own_dns() };
-        let issued = timeout(ISSUANCE_TIMEOUT, self.obtain(&self.config.names, solver)).await;
+        let issued =
+            timeout(ISSUANCE_TIMEOUT, self.obtain(&self.config.names, domain.certificate.as_ref(), solver))
+                .await;
         let outcome = issued.context("the order timed out").flatten().map_err(|error| {
             let delay = attempts.backoff.fail();
             let error: String = format!("{error:#}").chars().take(MAX_FAILURE_CHARS).collect();

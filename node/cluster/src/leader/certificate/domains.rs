@@ -49,8 +49,9 @@ impl OrderLimiter {
 impl CertificateRenewer<'_> {
     pub(super) async fn certify_next_domain(&self, orders: &mut OrderLimiter) {
         let Some(name) = self.next_domain(orders) else { return };
-        let issued =
-            timeout(ISSUANCE_TIMEOUT, self.obtain(std::slice::from_ref(&name), self.node_solver())).await;
+        let current = self.cluster.read(|state| state.domains.get(&name)?.certificate.clone());
+        let order = self.obtain(std::slice::from_ref(&name), current.as_ref(), self.node_solver());
+        let issued = timeout(ISSUANCE_TIMEOUT, order).await;
         let outcome = issued.context("it took too long").flatten();
         let outcome = outcome.map_err(|error| format!("{error:#}").chars().take(MAX_FAILURE_CHARS).collect());
         let failures = orders.cooldowns.get(&name).map_or(0, |cooldown| cooldown.failures);
