@@ -140,7 +140,8 @@ async fn shut_down(config: &Config, runtime: &dyn Runtime, parent: &Parent, args
     }
     if shutdown::is_announced(config) {
         info!("the machine is shutting down; saving and stopping its sandboxes");
-        return runtime.halt(config.runtime.halt_mode()).await.context("stop this node's sandboxes");
+        let halting = runtime.halt(config.runtime.halt_mode(), shutdown::halt_timeout(config));
+        return halting.await.context("stop this node's sandboxes");
     }
     info!("runner exiting; sandboxes keep running");
     Ok(())

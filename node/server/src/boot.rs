@@ -123,7 +123,7 @@ pub fn run(
                 && shutdown::is_announced(config)
                 && let Some(mover) = replicas.streams.moves.get()
             {
-                mover.evacuate().await;
+                mover.evacuate(shutdown::evacuation_timeout(config)).await;
             }
             control.leave().await;
             tokio::join!(listeners.close(&control), replicas.streams.drain_tunnels());

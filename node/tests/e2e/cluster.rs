@@ -10,3 +10,4 @@ pub mod providers;
 pub mod quorum;
 pub mod raft_snapshots;
 pub mod restarts;
+pub mod shutdown;

@@ -68,6 +68,7 @@ fn main() -> ExitCode {
         clients::manual::tests(),
         observability::webhooks::tests(),
         cluster::restarts::tests(),
+        cluster::shutdown::tests(),
         cluster::raft_snapshots::tests(),
         sandboxes::services::tests(),
         sandboxes::remote_failover::tests(),

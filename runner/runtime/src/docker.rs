@@ -618,7 +618,7 @@ impl Runtime for DockerRuntime {
         host::check(&self.config, &self.engine, &self.firewall).await
     }
 
-    async fn halt(&self, _mode: HaltMode) -> Result<(), RuntimeError> {
+    async fn halt(&self, _mode: HaltMode, _timeout: Duration) -> Result<(), RuntimeError> {
         // Docker stops its containers when its own service stops.
         Ok(())
     }

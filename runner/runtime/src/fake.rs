@@ -604,7 +604,7 @@ impl Runtime for FakeRuntime {
         Ok(faults.iter().map(found).collect())
     }
 
-    async fn halt(&self, _mode: HaltMode) -> Result<(), RuntimeError> {
+    async fn halt(&self, _mode: HaltMode, _timeout: Duration) -> Result<(), RuntimeError> {
         for found in self.list().await? {
             self.stop(found.incarnation, 0).await?;
         }

@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io;
 use std::path::Path;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use atoll_api::ids::{Generation, RegionOrdinal, SandboxId};
@@ -161,8 +162,8 @@ pub trait Runtime: Send + Sync + 'static {
     /// findings for the operator. An error means that the checks could not run.
     async fn check(&self) -> Result<Vec<Finding>, RuntimeError>;
     /// Ends the processes of all sandboxes before the machine shuts down, and keeps their disks. Only the runner
-    /// calls this, and exits afterwards.
-    async fn halt(&self, mode: HaltMode) -> Result<(), RuntimeError>;
+    /// calls this, and exits afterwards. Optional steps are cut short so that it ends within `timeout`.
+    async fn halt(&self, mode: HaltMode, timeout: Duration) -> Result<(), RuntimeError>;
     /// Removes all of this node's sandboxes and the resources that [`Runtime::prepare`] created.
     async fn teardown(&self) -> Result<(), RuntimeError>;
 }

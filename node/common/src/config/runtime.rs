@@ -115,6 +115,9 @@ pub struct RuntimeConfig {
     /// What happens to running sandboxes that are still on the machine when it reboots. `"auto"` resumes saved processes and restarts
     /// sandboxes with services or an entrypoint, `"start"` also restarts the others, and `"stop"` leaves all of them stopped.
     pub after_restart: AfterRestart,
+    /// How many seconds a [shutdown](failures.md#shutdowns) of the machine may take to move and save its sandboxes, from 15 to 240. It
+    /// must be less than the time after which your provider cuts the power. Default: 110.
+    pub shutdown_timeout_s: Option<u32>,
 }
 
 /// One table for each registry, named by its host as it appears in image names: `docker.io`, `registry.example:5000`.
@@ -201,6 +204,7 @@ impl Default for RuntimeConfig {
             pin_cpus: true,
             parked: 16,
             after_restart: AfterRestart::default(),
+            shutdown_timeout_s: None,
         }
     }
 }
@@ -211,6 +215,12 @@ impl RuntimeConfig {
             AfterRestart::Auto | AfterRestart::Start => HaltMode::Suspend,
             AfterRestart::Stop => HaltMode::Stop,
         }
+    }
+
+    pub fn shutdown_timeout(&self) -> std::time::Duration {
+        // Compute Engine cuts the power after 120 seconds.
+        const DEFAULT_S: u32 = 110;
+        std::time::Duration::from_secs(self.shutdown_timeout_s.unwrap_or(DEFAULT_S).into())
     }
 
     pub fn has_lazy_images(&self) -> bool {

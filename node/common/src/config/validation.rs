@@ -63,6 +63,11 @@ impl Config {
             "runtime.uid_base is too high for {} ranges of 65536 user ids",
             self.slots_max()
         );
+        // `TimeoutStopSec` in the systemd units allows for the maximum.
+        ensure!(
+            self.runtime.shutdown_timeout_s.is_none_or(|seconds| (15..=240).contains(&seconds)),
+            "runtime.shutdown_timeout_s must be from 15 to 240"
+        );
         ensure!(self.runtime.pids_max >= 32, "runtime.pids_max must be at least 32");
         ensure!(self.runtime.parked <= 256, "runtime.parked must be at most 256");
         let domain_ok = !self.preview_domain.is_empty()

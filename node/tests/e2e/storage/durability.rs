@@ -1,7 +1,7 @@
 //! Acknowledged data survives stops, node failures and changes of membership. Each test has its own cluster.
 
 mod acknowledged;
-pub(super) mod cluster;
+pub mod cluster;
 mod model;
 mod pruning;
 mod pulled;

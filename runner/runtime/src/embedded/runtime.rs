@@ -626,8 +626,8 @@ impl Runtime for EmbeddedRuntime {
         Ok(findings)
     }
 
-    async fn halt(&self, mode: HaltMode) -> Result<(), RuntimeError> {
-        self.halt_all(mode).await
+    async fn halt(&self, mode: HaltMode, timeout: Duration) -> Result<(), RuntimeError> {
+        self.halt_all(mode, timeout).await
     }
 
     async fn teardown(&self) -> Result<(), RuntimeError> {

@@ -456,7 +456,7 @@ impl Runtime for RemoteRuntime {
         }
     }
 
-    async fn halt(&self, _mode: HaltMode) -> Result<(), RuntimeError> {
+    async fn halt(&self, _mode: HaltMode, _timeout: Duration) -> Result<(), RuntimeError> {
         Err(RuntimeError::Host("only the runner can halt its sandboxes".into()))
     }
 

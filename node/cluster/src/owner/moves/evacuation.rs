@@ -27,11 +27,6 @@ use super::Mover;
 use crate::owner::Owner;
 use crate::owner::disk_saver::Disk;
 
-// These deadlines count from the start of the evacuation. `TimeoutStopSec` in atoll-node.service must exceed the last.
-const SAVE_DEADLINE: Duration = Duration::from_secs(20);
-const MOVE_DEADLINE: Duration = Duration::from_secs(90);
-const FINAL_DEADLINE: Duration = Duration::from_secs(120);
-
 /// How long the region may take to act on a heartbeat.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Longer than an election.
@@ -51,8 +46,9 @@ impl Owner {
 }
 
 impl Mover {
-    /// Returns when the node may exit, which it then must: the sandboxes that remain stay frozen.
-    pub fn evacuate(&self) -> BoxFuture<'_, ()> {
+    /// Returns when the node may exit, which it then must: the sandboxes that remain stay frozen. The three
+    /// steps end after a quarter, three quarters and all of `limit`.
+    pub fn evacuate(&self, limit: Duration) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             self.owner.runner.record_shutdown();
             if !self.owner.disks.can_replicate() {
@@ -61,20 +57,20 @@ impl Mover {
             info!("the machine is shutting down; saving and moving its sandboxes");
             self.peers.announce_shutdown(ShutdownStage::Evacuating);
             tokio::select! {
-                () = self.run_stages(Instant::now()) => {}
+                () = self.run_stages(Instant::now(), limit) => {}
                 () = self.wait_for_quorum_loss() => warn!("the region has no quorum, so the sandboxes stay on this machine"),
             }
         })
     }
 
-    async fn run_stages(&self, start: Instant) {
+    async fn run_stages(&self, start: Instant, limit: Duration) {
         let Owner { me, disks, .. } = &*self.owner;
         let is_cordoned = |state: &RegionState, _: &Shutdowns| {
             state.nodes.get(me).is_none_or(|node| node.health != NodeHealth::Ready)
         };
         let running = self.running().iter().map(|(id, record)| Disk::new(*id, record)).collect();
         let (saved, ..) = tokio::join!(
-            disks.save(running, start + SAVE_DEADLINE),
+            disks.save(running, start + limit / 4),
             self.wait_until(ANNOUNCE_TIMEOUT, is_cordoned),
             self.release_standby()
         );
@@ -82,19 +78,16 @@ impl Mover {
             warn!(%unsaved, "not every disk has a new restore point yet");
         }
         // A move that is cancelled here leaves its sandboxes frozen, so it is harmless if it is still committed.
-        if timeout_at(start + MOVE_DEADLINE, self.move_all()).await.is_err() {
-            warn!("not every sandbox has moved within {MOVE_DEADLINE:?}");
+        if timeout_at(start + limit * 3 / 4, self.move_all()).await.is_err() {
+            warn!("not every sandbox has moved within half of runtime.shutdown_timeout_s");
         }
-        if timeout_at(start + FINAL_DEADLINE, self.freeze_and_save_all()).await.is_err() {
+        if timeout_at(start + limit, self.freeze_and_save_all()).await.is_err() {
             warn!("the latest changes of some sandboxes are only on this machine");
         }
         self.peers.announce_shutdown(ShutdownStage::Done);
         self.wait_until(ANNOUNCE_TIMEOUT, |state, shutdowns| shutdowns.are_recorded(state)).await;
         info!(remaining = self.running().len(), elapsed = ?start.elapsed(), "evacuated this node");
-        self.wait_until(FINAL_DEADLINE.saturating_sub(start.elapsed()), |_, shutdowns| {
-            !shutdowns.need_quorum()
-        })
-        .await;
+        self.wait_until(limit.saturating_sub(start.elapsed()), |_, shutdowns| !shutdowns.need_quorum()).await;
     }
 
     async fn move_all(&self) {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use atoll_api::runner::RunnerEgress;
 use futures_util::{StreamExt, stream};
+use tokio::time::{Instant, timeout_at};
 
 use super::lifecycle::thaw_volume_users;
 use super::{EmbeddedRuntime, TEARDOWN_CONCURRENCY};
@@ -15,8 +16,8 @@ use crate::embedded::sandbox::Sandbox;
 use crate::embedded::storage::disk::fs_dir;
 use crate::runtime::{HaltMode, Incarnation, Runtime, RuntimeError, host};
 
-/// The time for saving the memory of all sandboxes. `TimeoutStopSec` in atoll-runner.service must exceed it.
-const SUSPEND_TIMEOUT: Duration = Duration::from_secs(120);
+/// The time that saving memory leaves for stopping the other sandboxes, unless that is more than half of all the time.
+const STOP_RESERVE: Duration = Duration::from_secs(15);
 /// Saves are limited by the disk. With a few at a time, most are complete if the time runs out.
 const SUSPEND_CONCURRENCY: usize = 4;
 const STOP_GRACE_MS: u64 = 5_000;
@@ -25,7 +26,8 @@ const UPLOAD_TIMEOUT: Duration = Duration::from_secs(10);
 type Running = (Incarnation, Arc<Sandbox>);
 
 impl EmbeddedRuntime {
-    pub(super) async fn halt_all(&self, mode: HaltMode) -> Result<(), RuntimeError> {
+    pub(super) async fn halt_all(&self, mode: HaltMode, timeout: Duration) -> Result<(), RuntimeError> {
+        let deadline = Instant::now() + timeout;
         self.ensure_loaded().await?;
         self.shared.shutdown.cancel();
         let running: Vec<Running> =
@@ -39,13 +41,16 @@ impl EmbeddedRuntime {
         if mode == HaltMode::Suspend {
             let suspends =
                 for_each(&running, SUSPEND_CONCURRENCY, "suspend", |each| self.suspend_if_possible(each));
-            if tokio::time::timeout(SUSPEND_TIMEOUT, suspends).await.is_err() {
-                tracing::warn!("the memory of some sandboxes was not saved within {SUSPEND_TIMEOUT:?}");
+            if timeout_at(deadline - STOP_RESERVE.min(timeout / 2), suspends).await.is_err() {
+                tracing::warn!(
+                    "the memory of some sandboxes was not saved within runtime.shutdown_timeout_s"
+                );
             }
         }
         for_each(&running, TEARDOWN_CONCURRENCY, "stop", |each| self.stop_unless_suspended(each)).await;
         for_each(&running, TEARDOWN_CONCURRENCY, "sync", |(_, sandbox)| sync_disk(sandbox)).await;
-        match self.wait_for_buckets(&UploadScope::All, UPLOAD_TIMEOUT).await {
+        let upload_timeout = UPLOAD_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()));
+        match self.wait_for_buckets(&UploadScope::All, upload_timeout).await {
             Ok(pending) if pending.is_empty() => {}
             pending => tracing::warn!(?pending, "some files may reach their buckets only at the next mount"),
         }
