@@ -26,6 +26,7 @@ const FILES: Files = from_deploy![
     "gvisor-patches/10-proc-files.patch",
     "gvisor-patches/11-debug-registers.patch",
     "gvisor-patches/12-time-wait.patch",
+    "gvisor-patches/13-volume-appends.patch",
 ];
 
 /// Installs gVisor in `dir`, or by default where a node finds it.
