@@ -27,6 +27,7 @@ const FILES: Files = from_deploy![
     "gvisor-patches/11-debug-registers.patch",
     "gvisor-patches/12-time-wait.patch",
     "gvisor-patches/13-volume-appends.patch",
+    "gvisor-patches/14-volume-locks.patch",
 ];
 
 /// Installs gVisor in `dir`, or by default where a node finds it.
