@@ -12,7 +12,7 @@ use atoll_api::ids::{Generation, ImageRef, SandboxId};
 use atoll_images::ImageSource;
 use atoll_runtime::{
     ByteStream, CommittedImage, Finding, Flush, Incarnation, Outgoing, PendingUploads, Runtime, RuntimeError,
-    SyncCount, Unsupported, UploadScope, blocking,
+    SuspendCause, SyncCount, Unsupported, UploadScope, blocking,
 };
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -351,7 +351,9 @@ impl RunnerHandle {
         };
         match scope {
             MigrationScope::Disk => self.runtime.pause(incarnation).await.map_err(text)?,
-            MigrationScope::DiskAndMemory => self.operations.suspend(incarnation).await.map_err(text)?,
+            MigrationScope::DiskAndMemory => {
+                self.operations.suspend(incarnation, SuspendCause::Evacuation).await.map_err(text)?
+            }
         }
         let taken_at_ms = self.operations.chains.advance_time(incarnation, policy.restore_point_ms);
         let checkpoint = self.operations.checkpoint(incarnation, &precopied, Quiesce::Already).await;

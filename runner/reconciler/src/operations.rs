@@ -15,7 +15,8 @@ use atoll_api::runner::RunnerSpec;
 use atoll_daemon_client::Request;
 use atoll_images::ImageSource;
 use atoll_runtime::{
-    CommittedImage, Exit, Image, Incarnation, MountDir, Runtime, RuntimeError, Unsupported, blocking,
+    CommittedImage, Exit, Image, Incarnation, MountDir, Runtime, RuntimeError, SuspendCause, Unsupported,
+    blocking,
 };
 
 use self::chain::Chains;
@@ -98,7 +99,7 @@ impl Operations {
             Operation::Adopt(spec) => {
                 self.unless_starved(incarnation, ADOPT_DEADLINE, self.adopt(incarnation, &spec)).await
             }
-            Operation::Pause => Ok(self.suspend(incarnation).await?),
+            Operation::Pause => Ok(self.suspend(incarnation, SuspendCause::Pause).await?),
             Operation::Resume(spec) => {
                 self.open_buckets(incarnation, &spec).await?;
                 Ok(self.runtime.resume(incarnation).await?)
@@ -151,11 +152,15 @@ impl Operations {
     }
 
     /// Pauses the sandbox, and moves its memory to disk if the runtime can.
-    pub(crate) async fn suspend(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
+    pub(crate) async fn suspend(
+        &self,
+        incarnation: Incarnation,
+        cause: SuspendCause,
+    ) -> Result<(), RuntimeError> {
         let Some(memory_images) = self.runtime.memory_images() else {
             return self.runtime.pause(incarnation).await;
         };
-        memory_images.suspend(incarnation).await?;
+        memory_images.suspend(incarnation, cause).await?;
         let mounts = self.mounts.clone();
         if let Err(error) = blocking(move || mounts.sync_secret(incarnation)).await {
             tracing::warn!(%error, "a host crash may lose a paused sandbox's processes");

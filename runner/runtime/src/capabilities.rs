@@ -81,7 +81,7 @@ pub trait MemoryImages: Send + Sync {
     /// Like [`Runtime::pause`], but if supported, saves the memory to disk and frees it, which breaks open
     /// connections. Does nothing if the memory is already saved. Fails with [`RuntimeError::MemoryKept`] if
     /// a gVisor sandbox could only be frozen.
-    async fn suspend(&self, incarnation: Incarnation) -> Result<(), RuntimeError>;
+    async fn suspend(&self, incarnation: Incarnation, cause: SuspendCause) -> Result<(), RuntimeError>;
     /// Returns a suspended sandbox's memory as an uncompressed OCI layer, or `None` if the memory is not on
     /// disk.
     async fn memory(&self, incarnation: Incarnation) -> Result<Option<LayerTar>, RuntimeError>;
@@ -209,6 +209,16 @@ pub trait RunnerConnection: Send + Sync {
     /// On expiry, all sandboxes except `spared` are frozen and cannot start or resume until the next renewal.
     /// The runner enforces this on behalf of the runtime that it serves.
     async fn lease(&self, ttl: Option<Duration>, spared: Vec<Incarnation>) -> Result<bool, RuntimeError>;
+}
+
+/// Why a sandbox is suspended.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SuspendCause {
+    /// The sandbox can stay in memory, and does if it holds a file lock on a volume.
+    #[default]
+    Pause,
+    /// The sandbox must leave this host's memory, for a move or a shutdown.
+    Evacuation,
 }
 
 /// What happens if a virtual machine does not pass its dirty pages to the host in time.

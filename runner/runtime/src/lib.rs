@@ -29,7 +29,8 @@ mod uptime;
 pub use blocking::blocking;
 pub use capabilities::{
     BucketMounts, Changes, Checkpoints, DiskPressure, EgressTraffic, EngineCommits, Flush, IndexedLayers,
-    MemoryImages, Outgoing, PendingUploads, RunnerConnection, SelfTest, Unsupported, UploadScope,
+    MemoryImages, Outgoing, PendingUploads, RunnerConnection, SelfTest, SuspendCause, Unsupported,
+    UploadScope,
 };
 pub use daemon_sample::DaemonSample;
 pub use disk_space::{DiskSpace, NoSpace, SpaceMeter};

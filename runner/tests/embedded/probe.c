@@ -3,6 +3,7 @@
  *   probe NAME...   tries these (all without a name) and prints one line for each: its name and OK, an errno's name, or the signal
  *                   that ended it. "OK" is what an attacker wants to see.
  *   probe -hold KIND N     takes N of what the kernel counts (or as many as it may) and waits; see `hold`
+ *   probe -flock FILE      fails if the file is locked, and otherwise leaves a process that holds its lock
  *   probe -listen WHERE, -connect WHERE    at the name of an abstract Unix socket, or at an address and a port
  *
  * Raw system calls, so that no C library is kind enough to ask for something else. x86-64 only where it says so. */
@@ -556,7 +557,13 @@ static int meet_at(int listening, const char *name, const char *port) {
     return meet(AF_UNIX, &at, sizeof(sa_family_t) + 1 + strlen(name), listening);
 }
 
+static int keep_locked(const char *path) {
+    if (CALL(SYS_flock, open(path, O_RDONLY | O_CREAT, 0644), LOCK_EX | LOCK_NB) || daemon(0, 0)) return 1;
+    for (;;) pause();
+}
+
 int main(int count, char **words) {
+    if (count == 3 && !strcmp(words[1], "-flock")) return keep_locked(words[2]);
     if (count == 4 && !strcmp(words[1], "-hold")) return hold(words[2], atol(words[3]));
     if (count >= 3 && words[1][0] == '-') return meet_at(!strcmp(words[1], "-listen"), words[2], count > 3 ? words[3] : 0);
     for (size_t i = 0; i < sizeof ATTEMPTS / sizeof *ATTEMPTS; i++) {

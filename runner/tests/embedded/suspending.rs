@@ -16,7 +16,7 @@ use atoll_reconciler::{Assignment, CaptureRequest, Captured, ReportKind, RunnerH
 use atoll_runtime::embedded::gvisor::GvisorConfig;
 use atoll_runtime::embedded::{EmbeddedConfig, EmbeddedRuntime};
 use atoll_runtime::remote::RemoteRuntime;
-use atoll_runtime::{Digest, FoundState, LayerFormat, MountDir, Runtime, RuntimeError};
+use atoll_runtime::{Digest, FoundState, LayerFormat, MountDir, Runtime, RuntimeError, SuspendCause};
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -34,6 +34,7 @@ pub const TESTS: &[TestCase] = &[
     ("suspend_of_a_frozen_sandbox_reports_the_kept_memory", is_already_frozen),
     ("suspend_returns_before_its_slot_is_released", releases_its_slot_later),
     ("suspend_waits_for_a_checkpoint_of_a_volume", waits_for_its_volume),
+    ("saved_lock_holder_resumes_only_if_its_volume_was_not_used", holds_a_lock),
     ("suspended_sandbox_survives_runner_restart", outlives_its_runner),
     ("corrupt_memory_image_causes_reported_cold_start", cold_starts),
     ("unsupported_suspend_falls_back_to_freeze", is_frozen_instead),
@@ -158,7 +159,8 @@ fn is_already_frozen(host: &Host) {
         harness.runner.shutdown().await;
         runtime.pause(incarnation(1, 1)).await.unwrap();
 
-        let suspended = runtime.memory_images().unwrap().suspend(incarnation(1, 1)).await;
+        let suspended =
+            runtime.memory_images().unwrap().suspend(incarnation(1, 1), SuspendCause::Pause).await;
 
         assert!(matches!(suspended, Err(RuntimeError::MemoryKept(_))), "{suspended:?}");
         assert_eq!(runtime.list().await.unwrap()[0].state, FoundState::Paused);
@@ -200,10 +202,41 @@ fn waits_for_its_volume(host: &Host) {
             tokio::time::sleep(Duration::from_millis(500)).await;
             runtime.resume(volume).await
         };
-        let (suspended, resumed) = tokio::join!(memory_images.suspend(user), end_checkpoint);
+        let (suspended, resumed) =
+            tokio::join!(memory_images.suspend(user, SuspendCause::Pause), end_checkpoint);
 
         suspended.and(resumed).unwrap();
         assert!(memory_images.memory(user).await.unwrap().is_some(), "the sandbox is only frozen");
+        harness.runner.destroy_all().await.unwrap();
+    });
+}
+
+fn holds_a_lock(host: &Host) {
+    host.tokio.block_on(async {
+        let runtime = host.runtime();
+        let mut harness = host.harness(runtime.clone()).await;
+        let user = RunnerSpec { isolation: Isolation::Gvisor, ..spec_with_mount("root", "/data", "") };
+        harness.place(VOLUME, volume_spec(IMAGE));
+        harness.until_running(VOLUME).await;
+        harness.place(1, user.clone());
+        harness.until_running(1).await;
+        assert_eq!(run(&harness.runner, 1, "probe -flock /data/lock").await.exit_code, 0);
+        let (holder, memory_images) = (incarnation(1, 1), runtime.memory_images().unwrap());
+
+        memory_images.suspend(holder, SuspendCause::Evacuation).await.unwrap();
+        assert!(memory_images.copy_memory(holder).await.is_err());
+        runtime.resume(holder).await.unwrap();
+
+        memory_images.suspend(holder, SuspendCause::Evacuation).await.unwrap();
+        harness.place(2, user);
+        harness.until_running(2).await;
+        assert_eq!(run(&harness.runner, 2, "probe -flock /data/lock && killall probe").await.exit_code, 0);
+        let resumed = runtime.resume(holder).await;
+
+        assert!(
+            matches!(&resumed, Err(RuntimeError::MemoryLost(reason)) if reason.contains("file lock")),
+            "{resumed:?}"
+        );
         harness.runner.destroy_all().await.unwrap();
     });
 }

@@ -8,7 +8,8 @@ use crate::harness::world::{TestSandbox, World};
 
 pub const EXCLUSIVE_TESTS: &[TestCase] = &[
     ("running_and_paused_processes_move_with_their_volume", drains),
-    ("a_rollback_does_not_resume_a_transaction_on_a_volume", rollback),
+    ("a_lock_holder_moves_only_if_it_is_alone_on_its_volume", lock_holder),
+    ("a_rollback_does_not_resume_a_database_on_a_volume", rollback),
 ];
 
 /// Executes each request's body on one connection, and responds with the rows.
@@ -68,6 +69,28 @@ fn drains(world: &World) {
     });
 }
 
+fn lock_holder(world: &World) {
+    with_database(world, "locked", |sandbox| {
+        for statement in ["pragma journal_mode = wal", "begin", "insert into t values (1)"] {
+            sql(world, sandbox, statement);
+        }
+
+        let node = drain(world, sandbox)["runnerId"].as_str().unwrap().to_owned();
+
+        let other =
+            world.create_and_wait(0, json!({ "volumes": [{ "volumeId": "locked", "mountPath": "/data" }] }));
+        let insert = || world.exec(0, &other, "sqlite3 /data/db 'insert into t values (2)'");
+        assert!(insert().1.contains("database is locked"));
+
+        let refused = world.atoll(&["node", "drain", "--strict", &node]);
+        world.atoll(&["node", "uncordon", &node]).unwrap();
+        assert!(refused.as_ref().is_err_and(|error| error.contains("holds a file lock")), "{refused:?}");
+        sql(world, sandbox, "commit");
+        assert_eq!(insert(), (0, String::new()));
+        assert_eq!(sql(world, sandbox, "select n from t"), "[(1,), (2,)]");
+    });
+}
+
 fn rollback(world: &World) {
     with_database(world, "rolled-back", |sandbox| {
         let post = |path: &str, body| {
@@ -75,11 +98,9 @@ fn rollback(world: &World) {
                 .api(0, Method::POST, &format!("/sandbox/{}/checkpoints{path}", sandbox.id), Some(body))
                 .expect(200)
         };
-        for statement in ["pragma journal_mode = wal", "begin", "insert into t values (0)"] {
-            sql(world, sandbox, statement);
-        }
+        // A connection in WAL mode always holds a lock, with which its memory would not be saved.
+        sql(world, sandbox, "insert into t values (0)");
         post("", json!({ "name": "open", "memory": true }));
-        sql(world, sandbox, "commit");
         sql(
             world,
             sandbox,

@@ -16,6 +16,7 @@ mod spec;
 use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -84,7 +85,10 @@ pub(crate) struct Program<'a> {
     pub(crate) shared_memory_bytes: u64,
     /// The limit on each user's processes and threads.
     pub(crate) pids_max: u32,
+    /// Includes buckets.
     pub(crate) volumes: &'a [VolumeMount],
+    /// The volumes without the buckets. gVisor passes their locks and appends to the host.
+    pub(crate) shared_volumes: &'a [VolumeMount],
     /// Grants root additional capabilities within gVisor, so that Docker can create bridges, mounts and cgroups.
     pub(crate) docker: bool,
     pub(crate) network: NetworkMode,
@@ -230,13 +234,31 @@ fn listed_flags(runsc: &Path) -> Result<BTreeSet<String>, String> {
 /// would exit immediately instead, so it is signalled only if the kernel process is not found.
 pub(crate) fn terminate(live: &Live) {
     match find_kernel_process(live.run.pid) {
-        Some(kernel) => drop(pidfd_send_signal(kernel, Signal::TERM)),
+        Some((_, kernel)) => drop(pidfd_send_signal(kernel, Signal::TERM)),
         None => live.signal(Signal::TERM),
     }
 }
 
-/// Returns a pidfd for the gVisor kernel process that is a child of `init_pid`.
-fn find_kernel_process(init_pid: i32) -> Option<OwnedFd> {
+/// Returns the devices of the host files on which a sandbox holds locks. Its guest must be paused.
+pub(crate) fn locked_devices(live: &Live) -> io::Result<BTreeSet<u64>> {
+    let (pid, _) = find_kernel_process(live.run.pid).ok_or_else(|| io::Error::other("gVisor has exited"))?;
+    let process = PathBuf::from(format!("/proc/{pid}"));
+    let mut devices = BTreeSet::new();
+    for entry in std::fs::read_dir(process.join("fdinfo"))? {
+        let entry = entry?;
+        match std::fs::read(entry.path()) {
+            Ok(info) if info.split(|byte| *byte == b'\n').any(|line| line.starts_with(b"lock:")) => {
+                devices.insert(std::fs::metadata(process.join("fd").join(entry.file_name()))?.dev());
+            }
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(devices)
+}
+
+/// Returns the PID and a pidfd of the gVisor kernel process that is a child of `init_pid`.
+fn find_kernel_process(init_pid: i32) -> Option<(i32, OwnedFd)> {
     let is_kernel = |pid: &i32| {
         let read = |name: &str| std::fs::read_to_string(format!("/proc/{pid}/{name}")).unwrap_or_default();
         let parent = read("status").lines().find_map(|line| line.strip_prefix("PPid:")?.trim().parse().ok());
@@ -247,7 +269,7 @@ fn find_kernel_process(init_pid: i32) -> Option<OwnedFd> {
     let found = pids.into_iter().find(is_kernel)?;
     let opened = pidfd_open(Pid::from_raw(found)?, PidfdFlags::empty()).ok()?;
     // Check again in case the PID was reused.
-    is_kernel(&found).then_some(opened)
+    is_kernel(&found).then_some((found, opened))
 }
 
 #[cfg(test)]

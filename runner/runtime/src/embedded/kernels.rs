@@ -165,6 +165,7 @@ impl Kernel {
                     shared_memory_bytes: request.shared_memory_bytes,
                     pids_max: limits.pids,
                     volumes,
+                    shared_volumes: spec.kind.mounts(),
                     docker: spec.docker,
                     network: programs.network,
                     is_colocated: plan.pins_cpus && limits.cpus == 1,

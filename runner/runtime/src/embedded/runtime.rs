@@ -428,7 +428,7 @@ impl Runtime for EmbeddedRuntime {
                 return Ok(());
             }
             discard_memory(&sandbox).await?;
-            let live = shared.start_run(&sandbox, incarnation, StartMode::Fresh).await?;
+            let (live, _) = shared.start_run(&sandbox, incarnation, StartMode::Fresh).await?;
             drop(guard);
             wait_for_boot(&sandbox, live, incarnation).await
         });

@@ -36,6 +36,9 @@ pub(crate) struct Sandbox {
     /// Used only for volumes. Read-locked while a sandbox that mounts the volume starts or stops, and
     /// write-locked while its files must not change.
     pub(crate) quiesce_lock: Arc<tokio::sync::RwLock<()>>,
+    /// Used only for volumes, and taken before `quiesce_lock`. Read-locked while a sandbox that mounts the volume starts,
+    /// and write-locked while a sandbox that holds file locks on it is saved or restored.
+    pub(crate) start_lock: Arc<tokio::sync::RwLock<()>>,
     volume_freeze: Mutex<Option<VolumeFreeze>>,
     /// See [`timings::StartTimings`].
     pub(crate) create_us: u64,
@@ -76,6 +79,7 @@ impl Sandbox {
             dir,
             operation_lock: Arc::default(),
             quiesce_lock: Arc::default(),
+            start_lock: Arc::default(),
             volume_freeze: Mutex::default(),
             create_us: 0,
             state,

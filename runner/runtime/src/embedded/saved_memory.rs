@@ -15,6 +15,7 @@
 //! captured too.
 
 mod tree_copy;
+pub(crate) mod volume_locks;
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -97,10 +98,15 @@ pub(crate) async fn check_network(context: &HostContext, sandbox: &Sandbox, live
 }
 
 /// Saves a running sandbox's memory to disk, after which gVisor may be killed. On failure, the guest may
-/// remain paused; see [`resume_guest`]. Blocks on disk I/O.
-pub(crate) fn write(context: &HostContext, sandbox: &Sandbox, live: &Live) -> io::Result<()> {
+/// remain paused; see [`resume_guest`]. Blocks on disk I/O. `check_locks` runs once the guest is paused.
+pub(crate) fn write(
+    context: &HostContext,
+    sandbox: &Sandbox,
+    live: &Live,
+    check_locks: impl FnOnce() -> io::Result<()>,
+) -> io::Result<()> {
     let dir = dir(&sandbox.dir);
-    let written = write_to(&dir, context, sandbox, live).and_then(|()| {
+    let written = write_to(&dir, context, sandbox, live, check_locks).and_then(|()| {
         for file in files_in(&dir)? {
             open_file(&file)?.sync_all()?;
         }
@@ -118,7 +124,13 @@ pub(crate) fn write(context: &HostContext, sandbox: &Sandbox, live: &Live) -> io
 
 /// Pauses the guest and saves its memory to `dir`, which is emptied first. Leaves the cgroup's memory limit
 /// raised.
-fn write_to(dir: &Path, context: &HostContext, sandbox: &Sandbox, live: &Live) -> io::Result<()> {
+fn write_to(
+    dir: &Path,
+    context: &HostContext,
+    sandbox: &Sandbox,
+    live: &Live,
+    check_locks: impl FnOnce() -> io::Result<()>,
+) -> io::Result<()> {
     let record = sandbox.record();
     let gvisor = context.kernels.gvisor().filter(|_| live.run.kernel == Kernel::Gvisor);
     let gvisor = gvisor.ok_or_else(|| io::Error::other("it does not run on gVisor"))?;
@@ -140,6 +152,7 @@ fn write_to(dir: &Path, context: &HostContext, sandbox: &Sandbox, live: &Live) -
     sandbox.update_record(|record| record.set_guest_paused(true))?;
     live.set_guest_paused(true);
     run_runsc(live, &["pause"], None, fail_after(COMMAND_TIMEOUT))?;
+    check_locks()?;
     let mut check_timeout = fail_after(SAVE_TIMEOUT);
     let check_continue = || {
         if live.stop_requested.is_cancelled() {
@@ -163,11 +176,17 @@ fn write_to(dir: &Path, context: &HostContext, sandbox: &Sandbox, live: &Live) -
 ///
 /// The guest stays paused until [`resume_guest`], even on failure, because only the caller knows whether it
 /// may resume.
-pub(crate) fn capture(context: &HostContext, sandbox: &Sandbox, live: &Live) -> io::Result<LayerTar> {
+pub(crate) fn capture(
+    context: &HostContext,
+    sandbox: &Sandbox,
+    live: &Live,
+    volumes: &[Arc<Sandbox>],
+) -> io::Result<LayerTar> {
     let record = sandbox.record();
     let versions = ensure_can_fork(record.programs)?;
     let copy = DirGuard(sandbox.dir.join(format!("{COPY_PREFIX}{:016x}", rand::random::<u64>())));
-    let written = write_to(&copy.0, context, sandbox, live);
+    let written =
+        write_to(&copy.0, context, sandbox, live, || volume_locks::ensure_none(sandbox, live, volumes));
     let _ = live.cgroup.limit(&live.run.kernel.cgroup_limits(context.limits(&record.spec)));
     written?;
     files_in(&copy.0)?;
@@ -242,6 +261,9 @@ pub(crate) fn resume_guest(sandbox: &Sandbox, live: &Live) -> io::Result<()> {
 /// Streams a suspended sandbox's memory for a fork.
 pub(crate) fn read_for_fork(context: &HostContext, sandbox: &Sandbox) -> io::Result<Option<LayerTar>> {
     ensure_can_fork(sandbox.record().programs)?;
+    if volume_locks::are_saved(sandbox) {
+        return Err(io::Error::other("a process holds a file lock on a volume"));
+    }
     read(context, sandbox)
 }
 
@@ -372,7 +394,7 @@ fn share_images(layer: &Path, dir: &Path, state_dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(layer)? {
         let entry = entry?;
         let (source, target) = (entry.path(), dir.join(entry.file_name()));
-        if source.extension().is_none_or(|kind| kind != "img") {
+        if source.extension().is_none_or(|kind| kind != "img" && kind != volume_locks::EXTENSION) {
             continue;
         }
         let mut image = open_file(&source)?;

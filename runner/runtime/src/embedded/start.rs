@@ -159,6 +159,7 @@ fn launch(
     for volume in volumes {
         context.disks.mount(&volume.dir).map_err(host("mount a volume's disk"))?;
     }
+    saved_memory::volume_locks::claim(sandbox, volumes)?;
     context.limit_disks(&init.cgroup, sandbox, volumes)?;
     let volumes: Vec<PathBuf> = volumes.iter().map(|volume| volume.dir.clone()).collect();
     let mut volumes = volumes::mounts(mounted, &volumes, &root, &record.spec.user, init.root_id)?;

@@ -267,8 +267,8 @@ impl Server {
                 done(self.freeze_unleased(which.into()).await)
             }
             Call::Pause { which } => done(runtime.pause(which.into()).await),
-            Call::Suspend { which } => match runtime.memory_images() {
-                Some(images) => done(images.suspend(which.into()).await),
+            Call::Suspend { which, cause } => match runtime.memory_images() {
+                Some(images) => done(images.suspend(which.into(), cause).await),
                 None => done(runtime.pause(which.into()).await),
             },
             Call::Memory { which } => match runtime.memory_images() {
@@ -429,7 +429,7 @@ fn mutated_sandbox(call: &Call) -> Option<Incarnation> {
         Call::Create { which, .. }
         | Call::Start { which }
         | Call::Pause { which }
-        | Call::Suspend { which }
+        | Call::Suspend { which, .. }
         | Call::Recall { which, .. }
         | Call::CopyMemory { which }
         | Call::Resume { which }

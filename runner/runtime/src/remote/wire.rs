@@ -13,7 +13,7 @@ use atoll_api::runner::{RunnerEgress, RunnerSpec};
 use atoll_api::sandbox::Resources;
 use serde::{Deserialize, Serialize};
 
-use crate::capabilities::{Flush, PendingUploads, UploadScope};
+use crate::capabilities::{Flush, PendingUploads, SuspendCause, UploadScope};
 use crate::daemon_sample::DaemonSample;
 use crate::image::{CommittedImage, Digest, Image, Layer, LayerFormat};
 use crate::layer_part::{LayerEvent, LayerPart, ObjectId};
@@ -150,6 +150,8 @@ pub(super) enum Call {
     },
     Suspend {
         which: WireIncarnation,
+        #[serde(default)]
+        cause: SuspendCause,
     },
     Memory {
         which: WireIncarnation,

@@ -9,7 +9,7 @@ use atoll_runtime::fake::{FakeCall, FakeRuntime, Fault};
 use atoll_runtime::remote::RemoteRuntime;
 use atoll_runtime::{
     BucketMounts, Checkpoints, Compression, Digest, DiskPressure, EgressTraffic, EngineCommits, Flush, Image,
-    IndexedLayers, Layer, LayerFormat, LayerPart, MemoryImages, RuntimeError, SelfTest,
+    IndexedLayers, Layer, LayerFormat, LayerPart, MemoryImages, RuntimeError, SelfTest, SuspendCause,
 };
 
 use crate::seam::Server;
@@ -95,7 +95,7 @@ async fn suspend_without_memory_images_freezes_the_sandbox() {
     harness.place(1, spec("image"));
     harness.until_running(1).await;
 
-    runtime.suspend(incarnation(1, 1)).await.unwrap();
+    runtime.suspend(incarnation(1, 1), SuspendCause::Pause).await.unwrap();
 
     assert!(fake.is_paused(incarnation(1, 1)));
 }
@@ -106,6 +106,6 @@ async fn failed_suspend_is_reported_without_another_attempt() {
     let error = RuntimeError::Host("the freezer is broken".into());
     fake.set_fault(FakeCall::Pause, Some(Fault::Error(error.clone())));
 
-    assert_eq!(serve(&fake, &dir).suspend(incarnation(1, 1)).await, Err(error));
+    assert_eq!(serve(&fake, &dir).suspend(incarnation(1, 1), SuspendCause::Pause).await, Err(error));
     assert_eq!(fake.calls(FakeCall::Pause), 1);
 }

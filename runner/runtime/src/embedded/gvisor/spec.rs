@@ -53,6 +53,10 @@ pub(super) fn build(program: &Program<'_>, root: &OwnedFd, features: &[String]) 
     if !features.is_empty() {
         annotations.insert(cpu_features::ANNOTATION.to_owned(), features.join(","));
     }
+    // Only the included build knows this annotation, which names the source of a mount.
+    for volume in program.shared_volumes {
+        annotations.insert(format!("dev.gvisor.volume:/{ROOTFS_DIR}{}", volume.path), "true".to_owned());
+    }
     if program.docker {
         // Docker's layers only work on gVisor's own file system. These hints make gVisor back it with a file
         // instead of memory.

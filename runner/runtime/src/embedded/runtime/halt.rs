@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout_at};
 use super::lifecycle::thaw_volume_users;
 use super::{EmbeddedRuntime, TEARDOWN_CONCURRENCY};
 use crate::blocking::blocking;
-use crate::capabilities::{MemoryImages, UploadScope};
+use crate::capabilities::{MemoryImages, SuspendCause, UploadScope};
 use crate::embedded::sandbox::Sandbox;
 use crate::embedded::storage::disk::fs_dir;
 use crate::runtime::{HaltMode, Incarnation, Runtime, RuntimeError, host};
@@ -83,7 +83,7 @@ impl EmbeddedRuntime {
             && sandbox.live().is_some_and(|live| live.run.kernel.properties().can_save_memory)
         {
             self.resume(incarnation).await?;
-            self.suspend(incarnation).await?;
+            self.suspend(incarnation, SuspendCause::Evacuation).await?;
         }
         Ok(())
     }

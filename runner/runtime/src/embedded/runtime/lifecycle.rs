@@ -5,16 +5,19 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use atoll_api::ids::SandboxId;
 use tokio::sync::OwnedMutexGuard;
 
 use super::Shared;
 use crate::blocking::blocking;
+use crate::capabilities::SuspendCause;
 use crate::embedded::context::HostContext;
 use crate::embedded::sandbox::Sandbox;
 use crate::embedded::sandbox::live::Live;
 use crate::embedded::sandbox::record::{LastExit, Record, StartMode};
 use crate::embedded::sandbox::stderr_log::StderrLog;
 use crate::embedded::saved_memory;
+use crate::embedded::saved_memory::volume_locks::{self, StartGuard};
 use crate::embedded::start;
 use crate::runtime::{Exit, Incarnation, RuntimeError, host};
 
@@ -35,11 +38,12 @@ impl Shared {
         sandbox: &Arc<Sandbox>,
         incarnation: Incarnation,
         mode: StartMode,
-    ) -> Result<Arc<Live>, RuntimeError> {
+    ) -> Result<(Arc<Live>, StartGuard), RuntimeError> {
         if !self.firewall_ready.load(Ordering::Acquire) {
             return Err(RuntimeError::Host(NO_FIREWALL.into()));
         }
         let volumes = self.volumes_of(sandbox)?;
+        let start_guard = volume_locks::wait_to_start(sandbox, &volumes).await;
         let _volume_guards = lock_volumes(&volumes).await;
         let is_first_run = sandbox.last_exit().is_none();
         let live = match self.standby.start(sandbox, incarnation).await {
@@ -50,7 +54,7 @@ impl Shared {
         if is_first_run {
             tokio::spawn(sync_first_record(sandbox.dir.clone()));
         }
-        Ok(live)
+        Ok((live, start_guard))
     }
 
     /// Saves a sandbox's memory to disk and kills the sandbox. Returns once its processes have exited.
@@ -58,9 +62,11 @@ impl Shared {
     /// Releasing the run's network takes about as long as the save, and continues in the background. The operation
     /// lock stays held until then, so that the next run cannot overlap this one.
     pub(super) async fn write_memory(
-        &self,
+        self: &Arc<Self>,
+        sandbox_id: SandboxId,
         sandbox: &Arc<Sandbox>,
         live: &Arc<Live>,
+        cause: SuspendCause,
         operation_guard: Arc<OwnedMutexGuard<()>>,
     ) -> Result<(), RuntimeError> {
         // Prevent a volume read from freezing the sandbox during the save.
@@ -68,9 +74,16 @@ impl Shared {
         let _volume_guards = lock_volumes(&volumes).await;
         let checked = saved_memory::check_network(&self.context, sandbox, live).await;
         checked.map_err(host("write a sandbox's memory to disk"))?;
-        let (context, task_sandbox, task_live) = (self.context.clone(), sandbox.clone(), live.clone());
+        let (shared, task_sandbox, task_live) = (self.clone(), sandbox.clone(), live.clone());
         blocking(move || {
-            saved_memory::write(&context, &task_sandbox, &task_live)
+            let (sandbox, live) = (&task_sandbox, &task_live);
+            let check_locks = || match cause {
+                SuspendCause::Pause => volume_locks::ensure_none(sandbox, live, &volumes),
+                SuspendCause::Evacuation => volume_locks::reserve(sandbox, live, &volumes, |volume| {
+                    shared.has_other_user(volume, sandbox_id)
+                }),
+            };
+            saved_memory::write(&shared.context, sandbox, live, check_locks)
                 .map_err(host("write a sandbox's memory to disk"))
         })
         .await?;
@@ -90,6 +103,15 @@ impl Shared {
         Ok(())
     }
 
+    /// Returns whether a sandbox other than `user` has running or saved processes that mount the volume.
+    fn has_other_user(&self, volume: SandboxId, user: SandboxId) -> bool {
+        self.all().iter().filter(|(other, _)| other.sandbox_id != user).any(|(_, other)| {
+            let record = other.record();
+            (record.is_suspended || other.live().is_some())
+                && record.spec.kind.mounts().iter().any(|mount| mount.volume == volume)
+        })
+    }
+
     /// Restores a sandbox from its saved memory. The caller must hold its operation lock.
     pub(super) async fn restore(
         &self,
@@ -102,15 +124,18 @@ impl Shared {
         let blocker = blocking(move || saved_memory::restore_blocker(&context, &task_sandbox));
         let lost = match blocker.await? {
             Some(reason) => reason,
-            None => {
-                // A failure here is a host problem, so keep the memory for a retry.
-                let live = self.start_run(sandbox, incarnation, StartMode::Restore).await?;
-                if saved_memory::wait_for_restore(&self.context, &live).await {
-                    return discard_memory(sandbox).await;
+            None => match self.start_run(sandbox, incarnation, StartMode::Restore).await {
+                Ok((live, _start_guard)) => {
+                    if saved_memory::wait_for_restore(&self.context, &live).await {
+                        return discard_memory(sandbox).await;
+                    }
+                    terminate(sandbox, Duration::ZERO).await?;
+                    "gVisor could not read it back".to_owned()
                 }
-                terminate(sandbox, Duration::ZERO).await?;
-                "gVisor could not read it back".to_owned()
-            }
+                Err(RuntimeError::MemoryLost(reason)) => reason,
+                // Any other failure is a host problem, so keep the memory for a retry.
+                Err(error) => return Err(error),
+            },
         };
         discard_memory(sandbox).await?;
         Err(RuntimeError::MemoryLost(lost))

@@ -9,7 +9,7 @@ use super::flush::flush_guest;
 use super::lifecycle::lock_volumes;
 use super::{EmbeddedRuntime, QUIESCE_TIMEOUT, Shared};
 use crate::blocking::blocking;
-use crate::capabilities::{Flush, MemoryImages};
+use crate::capabilities::{Flush, MemoryImages, SuspendCause};
 use crate::embedded::sandbox::Sandbox;
 use crate::embedded::sandbox::live::Live;
 use crate::embedded::saved_memory;
@@ -27,7 +27,7 @@ impl Shared {
 
 #[async_trait]
 impl MemoryImages for EmbeddedRuntime {
-    async fn suspend(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
+    async fn suspend(&self, incarnation: Incarnation, cause: SuspendCause) -> Result<(), RuntimeError> {
         let (shared, sandbox) = (self.shared.clone(), self.sandbox(incarnation).await?);
         if let Some(live) = sandbox.live().filter(|live| live.run.kernel.properties().is_guest) {
             // A paused guest cannot flush for a capture. If this fails, those captures fail, but the pause does not.
@@ -55,7 +55,7 @@ impl MemoryImages for EmbeddedRuntime {
                 };
                 return Err(RuntimeError::MemoryKept(reason.to_owned()));
             }
-            match shared.write_memory(&sandbox, &live, guard.clone()).await {
+            match shared.write_memory(incarnation.sandbox_id, &sandbox, &live, cause, guard.clone()).await {
                 Ok(()) => Ok(true),
                 Err(reason) => {
                     tracing::warn!(sandbox_id = %incarnation.sandbox_id, %reason, "a paused sandbox keeps its memory");
@@ -101,9 +101,11 @@ impl MemoryImages for EmbeddedRuntime {
             let volumes = shared.volumes_of(&sandbox)?;
             let _volume_guards = lock_volumes(&volumes).await;
             saved_memory::check_network(&context, &sandbox, &live).await.map_err(to_error())?;
-            blocking(move || saved_memory::capture(&context, &task_sandbox, &live).map_err(to_error()))
-                .await
-                .map(Some)
+            blocking(move || {
+                saved_memory::capture(&context, &task_sandbox, &live, &volumes).map_err(to_error())
+            })
+            .await
+            .map(Some)
         });
         copying.await
     }

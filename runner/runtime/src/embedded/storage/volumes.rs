@@ -29,6 +29,8 @@ use crate::runtime::{RuntimeError, host};
 
 /// The data directory, relative to the volume's root.
 const VOLUME_DIR: &str = "volume";
+/// Lies next to [`VOLUME_DIR`], so that it moves with the volume but no sandbox can reach it.
+const LOCK_TOKEN_FILE: &str = "lock-token";
 /// The on-disk UID that maps to each sandbox's user, regardless of that user's UID in the sandbox.
 const OWNER: u32 = 1000;
 const DIR_FLAGS: OFlags =
@@ -40,6 +42,11 @@ fn data_dir(dir: &Path) -> PathBuf {
     fs_dir(dir).join("upper").join(VOLUME_DIR)
 }
 
+/// See [`crate::embedded::saved_memory::volume_locks`].
+pub(crate) fn lock_token_path(dir: &Path) -> PathBuf {
+    data_dir(dir).with_file_name(LOCK_TOKEN_FILE)
+}
+
 /// Creates the data directory on a new disk and copies in its contents from `layers` (lowest first).
 /// Sandboxes mount it directly, so they cannot see lower layers.
 pub(crate) fn create(mounter: &Mounter, dir: &Path, layers: &[PathBuf]) -> io::Result<()> {
@@ -48,7 +55,12 @@ pub(crate) fn create(mounter: &Mounter, dir: &Path, layers: &[PathBuf]) -> io::R
     fs::set_permissions(&volume_dir, Permissions::from_mode(0o755))?;
     chownat(CWD, &volume_dir, Some(Uid::from_raw(OWNER)), Some(Gid::from_raw(OWNER)), AtFlags::empty())?;
     if layers.iter().any(|layer| layer.join(VOLUME_DIR).exists()) {
-        mounter.with_merged(layers, |root| copy(&root.join(VOLUME_DIR), &volume_dir))?;
+        mounter.with_merged(layers, |root| {
+            if root.join(LOCK_TOKEN_FILE).is_file() {
+                copy(&root.join(LOCK_TOKEN_FILE), &lock_token_path(dir))?;
+            }
+            copy(&root.join(VOLUME_DIR), &volume_dir)
+        })?;
     }
     Ok(lsetxattr(&volume_dir, OPAQUE_XATTR, b"y", XattrFlags::empty())?)
 }

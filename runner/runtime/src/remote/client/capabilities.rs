@@ -14,7 +14,7 @@ use atoll_api::isolation::Isolation;
 use super::{RemoteRuntime, Response, into_tcp_stream, layer, unexpected};
 use crate::capabilities::{
     BucketMounts, Changes, Checkpoints, DiskPressure, EgressTraffic, EngineCommits, Flush, IndexedLayers,
-    MemoryImages, Outgoing, PendingUploads, RunnerConnection, SelfTest, UploadScope,
+    MemoryImages, Outgoing, PendingUploads, RunnerConnection, SelfTest, SuspendCause, UploadScope,
 };
 use crate::image::{CommittedImage, Digest, Image, Layer, LayerFormat};
 use crate::layer_part::{LayerEvent, LayerPart, ObjectId};
@@ -110,8 +110,8 @@ impl Checkpoints for RemoteRuntime {
 
 #[async_trait]
 impl MemoryImages for RemoteRuntime {
-    async fn suspend(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
-        self.call_unit(Call::Suspend { which: incarnation.into() }).await
+    async fn suspend(&self, incarnation: Incarnation, cause: SuspendCause) -> Result<(), RuntimeError> {
+        self.call_unit(Call::Suspend { which: incarnation.into(), cause }).await
     }
 
     async fn memory(&self, incarnation: Incarnation) -> Result<Option<LayerTar>, RuntimeError> {
