@@ -45,11 +45,12 @@ impl Isolation {
         Isolation::ALL.into_iter().find(|level| level.name() == name)
     }
 
-    /// Returns whether the host's kernel handles file locks, so that they hold between sandboxes on a volume.
-    pub fn shares_file_locks(self) -> bool {
+    /// Returns whether both `flock` and `fcntl` locks on a volume hold between sandboxes of these levels.
+    pub fn shares_file_locks(self, other: Isolation) -> bool {
         match self {
-            Isolation::SharedKernel => true,
-            Isolation::Gvisor | Isolation::Vm => false,
+            // gVisor may not call the host's `flock`, and emulates it with locks that only gVisor tests.
+            Isolation::SharedKernel | Isolation::Gvisor => self == other,
+            Isolation::Vm => false,
         }
     }
 

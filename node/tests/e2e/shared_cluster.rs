@@ -48,7 +48,8 @@ pub fn groups() -> Vec<Group> {
         Group {
             suite: Suite::Default,
             runtime: Runtime::Gvisor,
-            concurrent: [&ON_GVISOR.concat(), default_isolation::GVISOR_TESTS].concat(),
+            concurrent: [&ON_GVISOR.concat(), default_isolation::GVISOR_TESTS, ordinary_tasks::VOLUME_TESTS]
+                .concat(),
             exclusive: [moves::EXCLUSIVE_TESTS, resumed_memory::EXCLUSIVE_TESTS, services::NODE_LOSS_TESTS]
                 .concat(),
         },

@@ -13,8 +13,8 @@ pub(super) fn check(requester: &Requester, response: &OpResponse) {
     let Some(volumes) = volumes.filter(|volumes| !volumes.is_empty()) else { return };
     // The names come last, because a long warning is truncated.
     requester.warn(format!(
-        "file locks do not hold between sandboxes if one of them runs on gVisor, so a database such as SQLite is \
-         corrupted if several use it at once; use it from one sandbox, or give each its own subpath. This sandbox \
+        "file locks do not hold if a sandbox is a virtual machine, nor does flock between isolation levels, so \
+         concurrent writers can corrupt files; run all of them on gVisor, or give each its own subpath. This sandbox \
          shares these volumes with others: {}",
         volumes.join(", ")
     ));

@@ -17,7 +17,7 @@ use crate::harness::world::{TestSandbox, World};
 /// These need a cluster that offers both isolation levels.
 pub const TESTS: &[TestCase] = &[
     ("root_manages_user_processes_but_not_the_daemon", processes::managed_by_root),
-    ("sqlite_on_a_shared_volume_keeps_every_update_or_causes_a_warning", locks::shared_database),
+    ("levels_share_appends_and_fcntl_locks_and_warn_about_flock", locks::between_levels),
     ("node_watches_20000_directories_within_the_hosts_limit", large_watch::with_node),
     ("watch_reports_changes_of_another_sandbox_on_a_volume", volume_watch::sees_other_sandbox),
     ("named_pipe_survives_a_fork_unless_gvisor_omits_memory", named_pipes::in_a_fork),
@@ -39,6 +39,14 @@ pub const TESTS: &[TestCase] = &[
 /// These need a cluster whose builds run on gVisor.
 pub const GVISOR_TESTS: &[TestCase] =
     &[("setcap_in_a_build_fails_with_advice_that_works", file_capabilities::in_a_build)];
+
+/// These need a cluster that offers gVisor.
+pub const VOLUME_TESTS: &[TestCase] = &[
+    ("shared_volume_keeps_every_appended_line", locks::appends),
+    ("shared_volume_keeps_every_sqlite_commit", locks::databases),
+    ("shared_volume_locks_exclude_others_until_their_holder_dies", locks::exclusion),
+    ("shared_volume_locks_survive_a_pause_and_are_not_forked", locks::pause_and_fork),
+];
 
 const SHARED_KERNEL: &str = "shared-kernel";
 const GVISOR: &str = "gvisor";

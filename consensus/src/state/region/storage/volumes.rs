@@ -51,11 +51,10 @@ impl RegionState {
 
     /// Names of the volumes whose files this sandbox shares with another one, without sharing their locks.
     pub fn volumes_without_locks(&self, sandbox_id: SandboxId, record: &SandboxRecord) -> Vec<String> {
-        let shares_locks = record.isolation().shares_file_locks();
         let is_affected = |mount: &&VolumeMount| {
             self.users_of(mount.volume).any(|(other_id, other)| {
                 other_id != sandbox_id
-                    && !(shares_locks && other.isolation().shares_file_locks())
+                    && !record.isolation().shares_file_locks(other.isolation())
                     && other.spec.kind.mounts().iter().any(|theirs| share_writes(mount, theirs))
             })
         };

@@ -1,6 +1,6 @@
 //! Volumes, and the sandboxes that mount them.
 
-use atoll_api::isolation::Isolation::{Gvisor, SharedKernel};
+use atoll_api::isolation::Isolation::{Gvisor, SharedKernel, Vm};
 use atoll_api::sandbox::{Desired, Phase, RecordKind, VolumeMount};
 
 use super::durability::{declare_fencing, held_by, report_checkpoint};
@@ -56,18 +56,19 @@ fn mount_requires_same_node_and_organization() {
 }
 
 #[test]
-fn locks_are_missing_only_if_gvisor_shares_writable_files() {
+fn locks_are_missing_only_if_vms_or_different_levels_share_writable_files() {
     // Each sandbox has a level, a subpath, and whether its mount is read-only.
     for (first, second, is_affected) in [
         ((SharedKernel, "", false), (SharedKernel, "", false), false),
-        ((Gvisor, "", false), (Gvisor, "", false), true),
+        ((Gvisor, "", false), (Gvisor, "", false), false),
+        ((Vm, "", false), (Vm, "", false), true),
         ((Gvisor, "", false), (SharedKernel, "", false), true),
         ((Gvisor, "", true), (SharedKernel, "a/b", false), true),
-        ((Gvisor, "", true), (Gvisor, "", true), false),
-        ((Gvisor, "a", false), (Gvisor, "ab", false), false),
+        ((Gvisor, "", true), (SharedKernel, "", true), false),
+        ((Gvisor, "a", false), (SharedKernel, "ab", false), false),
     ] {
         let mut world = World::with_nodes(1);
-        world.state.nodes.get_mut(&NodeId(1)).unwrap().isolation = Gvisor;
+        world.state.nodes.get_mut(&NodeId(1)).unwrap().isolation = Vm;
         world.accept(create(1, volume(1, 1)));
         world.accept(world.report(1, Phase::Running));
         let affected =
