@@ -101,7 +101,11 @@ class StoredRelease:
         has_boot_id = (DATA / "n1/runner/boot-id").exists()
         after_reboot = {"state": "stopped", "desiredState": "stopped"} if has_boot_id else {"state": "error"}
         for sandbox in self.stored["stopped_by_reboot"]:
-            self.stored["responses"][f"/api/sandbox/{sandbox}"] |= after_reboot
+            response = self.stored["responses"][f"/api/sandbox/{sandbox}"]
+            response |= after_reboot
+            # The node may save the disk before it learns that the sandbox no longer runs.
+            if response.get("backupState") == "None":
+                del response["backupState"]
         self.stored["files"]["running"]["/tmp/unsaved"] = "only on the disk"
         self.check_cluster(PORTS, VOLATILE)
 
