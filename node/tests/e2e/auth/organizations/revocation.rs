@@ -26,7 +26,7 @@ use crate::network::data_path::Ssh;
 
 pub const TESTS: &[TestCase] = &[("every_credential_ends_with_each_of_its_sources", check_all)];
 
-/// Long enough to issue and try every credential on a busy machine.
+/// Long enough to issue and try one credential on a busy machine.
 const SHORT_LIFETIME: Duration = Duration::from_secs(25);
 const LONG_LIFETIME: Duration = Duration::from_secs(3600);
 /// Longer than the interval at which nodes check open connections to sandboxes.
@@ -169,14 +169,19 @@ fn check_all(world: &World) {
 
 fn check(world: &World, event: Event) {
     let tenant = Tenant::new(world, &format!("{event:?}"));
-    let scene = Scene::new(world, &tenant, event);
-    let mut issued: Vec<_> =
-        TABLE.iter().map(|(kind, ends)| (*kind, ends.contains(&event), scene.issue(*kind))).collect();
-    for (kind, _, credential) in &issued {
+    let scene = Scene::new(world, &tenant);
+    let (mut sources, mut issued) = (Vec::new(), Vec::new());
+    for (kind, ends) in TABLE {
+        // A lifetime begins with its source, and must not include the time that the other kinds take.
+        if sources.is_empty() || matches!(event, Event::KeyExpired | Event::Expired) {
+            sources.push(Source::new(&scene, event, *kind));
+        }
+        let credential = scene.issue(sources.last().unwrap(), *kind);
         assert!((credential.is_accepted)(), "{kind:?} is refused before {event:?}");
+        issued.push((*kind, ends.contains(&event), credential));
     }
 
-    scene.cause(event);
+    scene.cause(&sources[0], event);
 
     for (kind, _, credential) in issued.iter_mut().filter(|(_, ends, _)| *ends) {
         let timeout = TIMEOUT + SHORT_LIFETIME;
@@ -197,16 +202,21 @@ fn check(world: &World, event: Event) {
     }
 }
 
-/// A running sandbox, and a member's API key that issues credentials for it.
+/// A running sandbox, and a member of its organization.
 struct Scene<'w> {
     world: &'w World,
     id: String,
     organization: String,
     owner: Client<'w>,
     member: Client<'w>,
+}
+
+/// The API keys and tokens from which other credentials derive.
+struct Source<'w> {
+    /// The name of both keys.
+    name: String,
     key: Client<'w>,
     admin_key: Client<'w>,
-    admin_key_name: String,
     lifetime: Duration,
     signed_token: String,
     preview_token: String,
@@ -219,7 +229,7 @@ struct Issued<'w> {
 }
 
 impl<'w> Scene<'w> {
-    fn new(world: &'w World, tenant: &Tenant<'_>, event: Event) -> Scene<'w> {
+    fn new(world: &'w World, tenant: &Tenant<'_>) -> Scene<'w> {
         let (owner, organization) = (Client { world, token: tenant.key.clone() }, tenant.id());
         let id = text(&owner.post("/api/sandbox", json!({}))["id"]).to_owned();
         let serve = format!(
@@ -230,39 +240,10 @@ impl<'w> Scene<'w> {
         let port = format!("/api/v2/sandboxes/{id}/ports/{PUBLIC_PORT}");
         owner.send(Method::PUT, &port, json!({ "public": true })).expect(200);
         let member = owner.with_token(&redeem(world, &owner.invite(&organization, "member")).json()["key"]);
-
-        let expiry = (event == Event::KeyExpired).then(|| after(scaled(SHORT_LIFETIME)));
-        let key = member.create_key(json!({ "name": "issuer", "expiresAt": expiry }));
-        let admin_key_name = format!("issuer-{event:?}");
-        let admin_key = administrator(world)
-            .create_key(json!({ "name": admin_key_name, "administrator": true, "expiresAt": expiry }));
-        let lifetime = if event == Event::Expired { scaled(SHORT_LIFETIME) } else { LONG_LIFETIME };
-        let token = |route: &str| {
-            let response = key.get(&format!("/api/sandbox/{id}/ports/{PRIVATE_PORT}/{route}")).expect(200);
-            text(&response.json()["token"]).to_owned()
-        };
-        let signed_token = token(&format!("signed-preview-url?expiresInSeconds={}", lifetime.as_secs()));
-        let preview_token = token("preview-url");
-        let e2b =
-            e2b::call(world, &key.token, Method::POST, &format!("/v2/sandboxes/{id}/connect"), json!({}));
-        let e2b = e2b.expect(200).json();
-        Scene {
-            world,
-            id,
-            organization,
-            owner,
-            member,
-            key,
-            admin_key,
-            admin_key_name,
-            lifetime,
-            signed_token,
-            preview_token,
-            e2b,
-        }
+        Scene { world, id, organization, owner, member }
     }
 
-    fn cause(&self, event: Event) {
+    fn cause(&self, source: &Source<'_>, event: Event) {
         let Scene { id, organization, owner, member, .. } = self;
         let user = member.get("/api/api-keys/current").json()["userId"].clone();
         let user = format!("/api/organizations/{organization}/users/{}", text(&user));
@@ -272,8 +253,8 @@ impl<'w> Scene<'w> {
         };
         match event {
             Event::KeyDeleted => {
-                succeed(member, Method::DELETE, "/api/api-keys/issuer", Value::Null);
-                self.delete_admin_key();
+                succeed(member, Method::DELETE, &format!("/api/api-keys/{}", source.name), Value::Null);
+                source.delete_admin_key();
             }
             Event::KeyExpired | Event::Expired => {}
             Event::RoleLost => {
@@ -296,7 +277,7 @@ impl<'w> Scene<'w> {
             Event::SharingStopped => {
                 let url = format!(
                     "/api/sandbox/{id}/ports/{PRIVATE_PORT}/signed-preview-url/{}/expire",
-                    self.signed_token
+                    source.signed_token
                 );
                 succeed(owner, Method::POST, &url, Value::Null);
                 let port = format!("/api/v2/sandboxes/{id}/ports/{PUBLIC_PORT}");
@@ -305,8 +286,9 @@ impl<'w> Scene<'w> {
         }
     }
 
-    fn issue(&self, kind: Kind) -> Issued<'w> {
-        let Scene { world, id, organization, key, preview_token, signed_token, .. } = self;
+    fn issue(&self, source: &Source<'w>, kind: Kind) -> Issued<'w> {
+        let Scene { world, id, organization, .. } = self;
+        let Source { key, preview_token, signed_token, .. } = source;
         let world: &'w World = world;
         let api =
             |method, path: &str| world.http.request(method, format!("{}{path}", world.cluster.node(US).http));
@@ -330,7 +312,7 @@ impl<'w> Scene<'w> {
             let request = world.preview(US, &format!("49983-{id}"), method, path);
             request.header("content-type", "application/octet-stream")
         };
-        let (file, envd_token) = (format!("/tmp/{kind:?}"), text(&self.e2b["envdAccessToken"]));
+        let (file, envd_token) = (format!("/tmp/{kind:?}"), text(&source.e2b["envdAccessToken"]));
         match kind {
             Kind::ApiKey => self.with_requests(
                 toolbox(Method::GET, "/version").bearer_auth(&key.token),
@@ -343,7 +325,7 @@ impl<'w> Scene<'w> {
             ),
             Kind::PreviewCookie => cookie(&private, &format!("/?DAYTONA_SANDBOX_AUTH_KEY={preview_token}")),
             Kind::AccessToken => {
-                let body = json!({ "ttl_seconds": self.lifetime.as_secs() });
+                let body = json!({ "ttl_seconds": source.lifetime.as_secs() });
                 let token = key.post(&format!("/api/v2/sandboxes/{id}/access-token"), body);
                 preview(&private, "authorization", &format!("Bearer {}", text(&token["access_token"])))
             }
@@ -365,7 +347,7 @@ impl<'w> Scene<'w> {
             }
             Kind::FileUrl => {
                 let url = |method: Method, path: &str| {
-                    let body = json!({ "method": method.as_str(), "path": path, "expires_at": after(self.lifetime) });
+                    let body = json!({ "method": method.as_str(), "path": path, "expires_at": after(source.lifetime) });
                     let signed = key.post(&format!("/api/v2/sandboxes/{id}/files/sign"), body);
                     let url: reqwest::Url = text(&signed["url"]).parse().unwrap();
                     api(method, &format!("{}?{}", url.path(), url.query().unwrap()))
@@ -377,7 +359,7 @@ impl<'w> Scene<'w> {
                 Some(envd(Method::POST, &format!("/files?path={file}")).header("x-access-token", envd_token)),
             ),
             Kind::E2bTrafficToken => {
-                preview(&private, "e2b-traffic-access-token", text(&self.e2b["trafficAccessToken"]))
+                preview(&private, "e2b-traffic-access-token", text(&source.e2b["trafficAccessToken"]))
             }
             Kind::E2bFileLink => {
                 let link = |method, operation, path: &str| {
@@ -438,7 +420,7 @@ impl<'w> Scene<'w> {
             }
             Kind::JoinToken => {
                 let created =
-                    self.admin_key.post("/api/cluster/tokens", json!({ "ttlSeconds": 600, "uses": 1 }));
+                    source.admin_key.post("/api/cluster/tokens", json!({ "ttlSeconds": 600, "uses": 1 }));
                 let token_id = text(&created["token"]).parse::<JoinToken>().unwrap().hash().id().to_string();
                 let is_accepted =
                     move || world.get(US, "/cluster/credentials").expect(200).body.contains(&token_id);
@@ -457,17 +439,38 @@ impl<'w> Scene<'w> {
         };
         Issued { is_accepted: Box::new(is_accepted), connection: stream.map(Connection::open) }
     }
+}
+
+impl<'w> Source<'w> {
+    fn new(scene: &Scene<'w>, event: Event, kind: Kind) -> Source<'w> {
+        let Scene { world, id, member, .. } = scene;
+        let name = format!("issuer-{event:?}-{kind:?}");
+        let expiry = (event == Event::KeyExpired).then(|| after(scaled(SHORT_LIFETIME)));
+        let key = member.create_key(json!({ "name": name, "expiresAt": expiry }));
+        let admin_key = administrator(world)
+            .create_key(json!({ "name": name, "administrator": true, "expiresAt": expiry }));
+        let lifetime = if event == Event::Expired { scaled(SHORT_LIFETIME) } else { LONG_LIFETIME };
+        let token = |route: &str| {
+            let response = key.get(&format!("/api/sandbox/{id}/ports/{PRIVATE_PORT}/{route}")).expect(200);
+            text(&response.json()["token"]).to_owned()
+        };
+        let signed_token = token(&format!("signed-preview-url?expiresInSeconds={}", lifetime.as_secs()));
+        let preview_token = token("preview-url");
+        let e2b =
+            e2b::call(world, &key.token, Method::POST, &format!("/v2/sandboxes/{id}/connect"), json!({}));
+        Source { name, key, admin_key, lifetime, signed_token, preview_token, e2b: e2b.expect(200).json() }
+    }
 
     fn delete_admin_key(&self) {
-        administrator(self.world).send(
+        administrator(self.key.world).send(
             Method::DELETE,
-            &format!("/api/api-keys/{}", self.admin_key_name),
+            &format!("/api/api-keys/{}", self.name),
             Value::Null,
         );
     }
 }
 
-impl Drop for Scene<'_> {
+impl Drop for Source<'_> {
     fn drop(&mut self) {
         self.delete_admin_key();
     }
