@@ -122,6 +122,7 @@ fn launch(
     timings.limit_us = micros(step);
 
     let step = Instant::now();
+    sandbox.unmount_disk_if_failed(&context.disks).map_err(host("unmount a disk that has failed"))?;
     let _hold = sandbox.mount_disk(&context.disks).map_err(host("mount a sandbox's disk"))?;
     let hostname = incarnation.sandbox_id.to_string();
     let fs = fs_dir(&sandbox.dir);

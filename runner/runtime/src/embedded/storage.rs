@@ -9,6 +9,7 @@ pub mod gate;
 pub(crate) mod layer_stream;
 pub mod layers;
 pub(crate) mod mounts;
+mod superblock;
 pub(crate) mod trim;
 pub(crate) mod volumes;
 pub(crate) mod write_counter;

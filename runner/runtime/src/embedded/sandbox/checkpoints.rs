@@ -30,7 +30,7 @@ use super::Sandbox;
 use super::live::Live;
 use crate::capabilities::Changes;
 use crate::embedded::storage::change_journal::ChangeJournal;
-use crate::embedded::storage::disk::{device, fs_dir};
+use crate::embedded::storage::disk::{commit_every_second, device, fs_dir};
 use crate::embedded::storage::layer_stream::stream;
 use crate::embedded::storage::layers::diff::{EMPTY_LAYER_BYTES, ReadMode, write_changes_as};
 use crate::embedded::storage::layers::overlay::OverlayDirs;
@@ -74,6 +74,7 @@ pub(crate) struct DiskActivity {
     since: Option<(u64, u64)>,
     /// A run of the sandbox, and its journal unless it cannot have one.
     journal: Option<(Weak<Live>, Option<Arc<ChangeJournal>>)>,
+    commits_every_second: bool,
     indexes: IndexCache,
     /// The latest checkpoints by mark, each with the syncs whose writes it has.
     saved_syncs: Vec<(u64, SyncCount)>,
@@ -126,10 +127,15 @@ fn journal(sandbox: &Sandbox) -> Option<Arc<ChangeJournal>> {
 
 /// See [`crate::Checkpoints::write_stamps`]. Blocking.
 pub(crate) fn write_stamp(sandbox: &Sandbox) -> Option<u64> {
-    let journal = sandbox.disk_activity().running_journal();
-    journal
-        .and_then(|journal| journal.stamp())
-        .or_else(|| write_counter::stamp(device(&sandbox.dir).ok()??).ok()?)
+    if let Some(journal) = journal(sandbox) {
+        return Some(journal.stamp());
+    }
+    let device = device(&sandbox.dir).ok()??;
+    if !std::mem::replace(&mut sandbox.disk_activity().commits_every_second, true) {
+        // A disk without a journal rejects this. It is saved when the kernel writes it back.
+        let _ = commit_every_second(&sandbox.dir);
+    }
+    write_counter::stamp(device).ok()?
 }
 
 fn sync_count(sandbox: &Sandbox) -> Option<SyncCount> {

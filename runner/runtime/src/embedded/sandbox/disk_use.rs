@@ -7,7 +7,7 @@ use std::io;
 use std::sync::Arc;
 
 use super::Sandbox;
-use crate::embedded::storage::disk::{DiskHold, Disks, device};
+use crate::embedded::storage::disk::{DiskHold, Disks, device, has_failed};
 
 #[derive(Default)]
 pub(super) struct DiskUse {
@@ -51,6 +51,16 @@ impl Sandbox {
         if !is_due || self.record().spec.kind.is_volume() {
             return Ok(());
         }
+        self.unmount_disk(disks)
+    }
+
+    /// Unmounts a disk that an I/O error has made read-only, so that the next mount repairs it. The sandbox must not be
+    /// running. Blocking.
+    pub(crate) fn unmount_disk_if_failed(&self, disks: &Disks) -> io::Result<()> {
+        if has_failed(&self.dir) { self.unmount_disk(disks) } else { Ok(()) }
+    }
+
+    fn unmount_disk(&self, disks: &Disks) -> io::Result<()> {
         // The next loop device has another write counter.
         self.disk_activity().reset(&self.dir);
         disks.release(&self.dir)

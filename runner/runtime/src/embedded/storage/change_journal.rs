@@ -147,11 +147,11 @@ impl ChangeJournal {
         (state.position, inodes)
     }
 
-    /// Returns a number that grows with every change, or `None` while the journal may miss writes through a mapping.
-    pub(crate) fn stamp(&self) -> Option<u64> {
+    /// Returns a number that grows with every change. It may miss writes through a mapping until the next checkpoint.
+    pub(crate) fn stamp(&self) -> u64 {
         let mut state = self.state.lock();
         state.poll(&self.mount_point);
-        state.knows_writers.then_some(state.position.0)
+        state.position.0
     }
 
     /// Records that the checkpoint `mark` has every change up to `position`. `inodes` lists all of its files.

@@ -9,7 +9,7 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -18,16 +18,23 @@ use rustix::fs::{SeekFrom, StatVfsMountFlags, seek, statvfs, syncfs};
 use rustix::io::Errno;
 use rustix::mount::{
     FsMountFlags, FsOpenFlags, MountAttrFlags, MountFlags, MoveMountFlags, UnmountFlags, fsconfig_create,
-    fsconfig_set_string, fsmount, fsopen, mount_remount, move_mount, unmount,
+    fsconfig_set_flag, fsconfig_set_string, fsmount, fsopen, mount_remount, move_mount, unmount,
 };
 
 use super::disk_queue::LoopQueue;
+use super::superblock::Superblock;
+use super::write_counter::device_name;
 use crate::embedded::sys::{self, SYSTEM_PATH};
 use crate::keyed_mutex::KeyedMutex;
 
 const GIB: u64 = 1 << 30;
 /// Sized for package trees, which have many small files.
 const BYTES_PER_INODE: &str = "16384";
+/// Holds the metadata of several thousand new files, and is sparse until it is used.
+const JOURNAL_SIZE: &str = "size=16";
+/// The journal is committed as rarely as the kernel writes back data, because replies take a commit's flush for a
+/// program's sync. `dioread_lock` makes a commit wait for the data that it refers to.
+const MOUNT_OPTIONS: [(&str, Option<&str>); 2] = [("commit", Some("30")), ("dioread_lock", None)];
 /// Maximum attempts to get a free loop device, as others may take it first.
 const LOOP_TRIES: u32 = 32;
 
@@ -95,12 +102,15 @@ impl Disks {
         }
         if is_mounted(&mount_point)? {
             // Undo an interrupted release. A disk that an error has made read-only is not clean.
-            if statvfs(&mount_point)?.f_flag.contains(StatVfsMountFlags::RDONLY) && is_clean(&image)? {
+            if statvfs(&mount_point)?.f_flag.contains(StatVfsMountFlags::RDONLY)
+                && Superblock::read(&image)?.is_clean()
+            {
                 mount_remount(&mount_point, MountFlags::NODEV | MountFlags::NOATIME, "")?;
             }
             return Ok(());
         }
-        if !is_clean(&image)? {
+        let superblock = Superblock::read(&image)?;
+        if !superblock.is_clean() {
             if is_attached(&image)? {
                 return Err(io::Error::other(format!(
                     "{} is in use, but its mount is hidden; reboot the host",
@@ -110,9 +120,22 @@ impl Disks {
             tracing::warn!(disk = %image.display(), "the disk was in use when the host went down; checking it");
             run("e2fsck", &["-y"], &image)?;
         }
+        // Disks of 0.5.0 and earlier have no journal. One without space for it still works.
+        if !superblock.has_journal()
+            && let Err(error) = run("tune2fs", &["-J", JOURNAL_SIZE], &image)
+        {
+            tracing::warn!(disk = %image.display(), %error, "cannot add a journal; a power cut may damage files");
+        }
+        let has_journal = superblock.has_journal() || Superblock::read(&image)?.has_journal();
         let (device, _until_mounted) = attach_loop(&image)?;
         let context = fsopen("ext4", FsOpenFlags::FSOPEN_CLOEXEC)?;
         fsconfig_set_string(&context, "source", &device)?;
+        for (name, value) in MOUNT_OPTIONS.into_iter().filter(|_| has_journal) {
+            value.map_or_else(
+                || fsconfig_set_flag(&context, name),
+                |value| fsconfig_set_string(&context, name, value),
+            )?;
+        }
         fsconfig_create(&context)?;
         let attributes = MountAttrFlags::MOUNT_ATTR_NODEV | MountAttrFlags::MOUNT_ATTR_NOATIME;
         let mounted = fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, attributes)?;
@@ -139,10 +162,12 @@ impl Disks {
         if !is_mounted(&mount_point)? {
             return Ok(());
         }
-        // Unlike an unmount, this reports failed writes.
-        syncfs(File::open(&mount_point)?)?;
-        // The file system may outlive this mount. Remounting it read-only marks it clean and stops all writes.
-        mount_remount(&mount_point, MountFlags::RDONLY | MountFlags::NODEV | MountFlags::NOATIME, "")?;
+        if !has_failed(dir) {
+            // Unlike an unmount, this reports failed writes.
+            syncfs(File::open(&mount_point)?)?;
+            // The file system may outlive this mount. Remounting it read-only marks it clean and stops all writes.
+            mount_remount(&mount_point, MountFlags::RDONLY | MountFlags::NODEV | MountFlags::NOATIME, "")?;
+        }
         self.unmount(dir)?;
         // Newer mount namespaces, such as that of the node's service, have copies of the mount. Removing the mount point
         // detaches them. It is created again now, because the host's disk may be full later.
@@ -178,7 +203,12 @@ impl Disks {
         let _guard = self.mount_locks.lock(dir.to_owned());
         let root = File::open(fs_dir(dir))?;
         let is_host_file_system = root.metadata()?.dev() == fs::metadata(dir)?.dev();
-        if is_host_file_system { Ok(()) } else { sys::trim(&root, extent_bytes_min) }
+        if is_host_file_system {
+            return Ok(());
+        }
+        // Blocks are free only once the journal is committed.
+        root.sync_all()?;
+        sys::trim(&root, extent_bytes_min)
     }
 
     /// Unmounts and deletes a sandbox's directory. Idempotent.
@@ -200,7 +230,7 @@ impl Disks {
 
     /// Returns the formatted image for this size, creating it on first use.
     fn template(&self, gib: u32) -> io::Result<PathBuf> {
-        let path = self.templates.join(format!("ext4-{gib}g.img"));
+        let path = self.templates.join(format!("ext4-journal-{gib}g.img"));
         if path.exists() {
             return Ok(path);
         }
@@ -209,18 +239,13 @@ impl Disks {
         file?.set_len(u64::from(gib) * GIB)?;
         let output = Command::new("mkfs.ext4")
             .env("PATH", SYSTEM_PATH)
-            // Without a journal, files written shortly before a crash of the host may be lost or damaged.
+            .args(["-q", "-F", "-m", "0", "-O", "^resize_inode,sparse_super2", "-i", BYTES_PER_INODE])
             .args([
-                "-q",
-                "-F",
-                "-m",
-                "0",
-                "-O",
-                "^has_journal,^resize_inode,sparse_super2",
-                "-i",
-                BYTES_PER_INODE,
+                "-J",
+                JOURNAL_SIZE,
+                "-E",
+                "lazy_itable_init=1,lazy_journal_init=1,nodiscard,root_owner=0:0",
             ])
-            .args(["-E", "lazy_itable_init=1,nodiscard,root_owner=0:0"])
             .arg(&partial)
             .stdin(Stdio::null())
             .output()
@@ -253,14 +278,18 @@ pub(super) fn image(dir: &Path) -> PathBuf {
     dir.join("disk.img")
 }
 
-/// Returns whether the superblock records a clean unmount. Otherwise the file system may be corrupt, since it
-/// has no journal.
-fn is_clean(image: &Path) -> io::Result<bool> {
-    const STATE_OFFSET: u64 = 1024 + 58;
-    const VALID: u16 = 1;
-    let mut state = [0; 2];
-    File::open(image)?.read_exact_at(&mut state, STATE_OFFSET)?;
-    Ok(u16::from_le_bytes(state) == VALID)
+/// Makes the device receive every change within a second, until the disk is unmounted.
+pub(crate) fn commit_every_second(dir: &Path) -> io::Result<()> {
+    Ok(mount_remount(fs_dir(dir), MountFlags::NODEV | MountFlags::NOATIME, "commit=1")?)
+}
+
+/// Returns whether the mounted disk has had an error, for example because the host's disk was full.
+pub(crate) fn has_failed(dir: &Path) -> bool {
+    let errors = || {
+        let name = device_name(device(dir).ok()??).ok()?;
+        fs::read_to_string(Path::new("/sys/fs/ext4").join(name).join("errors_count")).ok()
+    };
+    errors().is_some_and(|count| count.trim() != "0")
 }
 
 /// Returns whether a loop device has this image as its backing file.
@@ -370,7 +399,75 @@ fn attach_loop(image: &Path) -> io::Result<(String, File)> {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::FileExt;
+
     use super::*;
+    use crate::embedded::storage::test_mount::TestMount;
+
+    /// Replaces synced files, and returns their contents after a power cut that only their directory has reached.
+    fn replace_files_and_cut_power(disks: &Disks, disk: &Path) -> Vec<Option<String>> {
+        let (upper, copy) = (fs_dir(disk).join("upper"), disk.with_extension("copy"));
+        let names = || (0..64).map(|number| number.to_string());
+        names().for_each(|name| fs::write(upper.join(name), "old").unwrap());
+        syncfs(File::open(&upper).unwrap()).unwrap();
+        for name in names() {
+            fs::write(upper.join("staged"), "new").unwrap();
+            fs::rename(upper.join("staged"), upper.join(name)).unwrap();
+        }
+        File::open(&upper).unwrap().sync_all().unwrap();
+
+        fs::create_dir(&copy).unwrap();
+        copy_sparse(&image(disk), &image(&copy)).unwrap();
+        disks.mount(&copy).unwrap();
+        let contents =
+            names().map(|name| fs::read_to_string(fs_dir(&copy).join("upper").join(name)).ok()).collect();
+        disks.destroy(&copy).unwrap();
+        contents
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn a_power_cut_damages_no_file_of_a_new_or_an_old_disk() {
+        let dir = tempfile::tempdir().unwrap();
+        let (disks, disk) = (Disks::open(dir.path().join("templates")).unwrap(), dir.path().join("disk"));
+        disks.create(&disk, 1).unwrap();
+
+        let new = replace_files_and_cut_power(&disks, &disk);
+        disks.release(&disk).unwrap();
+        run("tune2fs", &["-O", "^has_journal"], &image(&disk)).unwrap();
+        disks.mount(&disk).unwrap();
+        let old = replace_files_and_cut_power(&disks, &disk);
+
+        disks.destroy(&disk).unwrap();
+        assert_eq!([new, old].concat(), vec![Some("new".to_owned()); 128]);
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn a_disk_works_again_after_the_host_was_full() {
+        let host = TestMount::format("ext4", 32 << 20);
+        let (disks, disk) = (Disks::open(host.path().join("templates")).unwrap(), host.path().join("disk"));
+        let (kept, filler) = (fs_dir(&disk).join("upper/kept"), host.path().join("filler"));
+        let write = |path: &Path| fs::write(path, "kept").and_then(|()| File::open(path)?.sync_all());
+        disks.create(&disk, 1).unwrap();
+        write(&kept).unwrap();
+
+        let mut filling = File::create(&filler).unwrap();
+        assert!(io::copy(&mut io::repeat(1), &mut filling).is_err());
+        let is_failed = (0..1000).any(|number| {
+            fs::create_dir(fs_dir(&disk).join(number.to_string())).is_err() && has_failed(&disk)
+                || File::open(fs_dir(&disk)).and_then(|root| root.sync_all()).is_err() && has_failed(&disk)
+        });
+        filling.set_len(0).unwrap();
+        filling.sync_all().unwrap();
+        disks.release(&disk).unwrap();
+        disks.mount(&disk).unwrap();
+
+        let (content, written) = (fs::read(&kept), write(&kept.with_extension("new")));
+        assert!(is_failed && !has_failed(&disk));
+        disks.destroy(&disk).unwrap();
+        assert_eq!((content.unwrap(), written.unwrap()), (b"kept".to_vec(), ()));
+    }
 
     #[test]
     fn mounting_a_removed_disk_creates_nothing() {
@@ -393,7 +490,7 @@ mod tests {
         fs::write(fs_dir(&disk).join("upper/kept"), "kept").unwrap();
         fs::write(fs_dir(&disk).join("upper/damaged"), "damaged").unwrap();
         disks.unmount(&disk).unwrap();
-        assert!(is_clean(&image(&disk)).unwrap());
+        assert!(Superblock::read(&image(&disk)).unwrap().is_clean());
         for damage in ["unlink upper/damaged", "set_super_value state 0"] {
             run("debugfs", &["-w", "-R", damage], &image(&disk)).unwrap();
         }
@@ -415,7 +512,7 @@ mod tests {
 
         let mounted = disks.mount(&disk);
 
-        let was_checked = is_clean(&image(&disk)).unwrap();
+        let was_checked = Superblock::read(&image(&disk)).unwrap().is_clean();
         unmount(&disk, UnmountFlags::DETACH).unwrap();
         disks.destroy(&disk).unwrap();
         assert!(mounted.unwrap_err().to_string().contains("is in use"));
@@ -443,7 +540,6 @@ mod tests {
 
     mod faults {
         use super::*;
-        use crate::embedded::storage::test_mount::TestMount;
 
         #[test]
         #[ignore = "needs btrfs-progs; deploy/test.sh faults"]

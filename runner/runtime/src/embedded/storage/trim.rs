@@ -1,7 +1,6 @@
 //! Returns the space of deleted files to the host, in batches.
 //!
-//! Disks are mounted without `discard`. They have no journal, so that option would make every `unlink` wait for
-//! the host to punch a hole in the disk's image.
+//! Disks are mounted without `discard`, which would make the host punch a hole in the image for every deleted file.
 
 use std::collections::HashMap;
 use std::os::unix::fs::MetadataExt;

@@ -1,17 +1,14 @@
 //! Detects changes to a disk from the statistics of its block device, without examining its files.
 
-use std::fs::{self, File};
-use std::io;
+use std::ffi::OsString;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use rustix::fs::{major, minor};
 
-use crate::embedded::sys;
-
-/// The indexes of "write sectors" and "in_flight" in Documentation/block/stat.rst.
+/// The index of "write sectors" in Documentation/block/stat.rst.
 const SECTORS_FIELD: usize = 6;
-const IN_FLIGHT_FIELD: usize = 8;
 
 /// Returns the sectors written to the disk's block device, or `None` if it has no dedicated device or that
 /// device keeps no statistics.
@@ -20,18 +17,17 @@ pub(crate) fn sectors_written(mount_point: &Path) -> io::Result<Option<u64>> {
     if device == fs::metadata(mount_point.parent().unwrap_or(mount_point))?.dev() {
         return Ok(None);
     }
+    stamp(device)
+}
+
+/// Returns a number that changes whenever the device is written. Every change to a file updates a ctime, so a disk that
+/// [commits every second](super::disk::commit_every_second) shows it within that time.
+pub(crate) fn stamp(device: u64) -> io::Result<Option<u64>> {
     Ok(statistics(device)?.get(SECTORS_FIELD).copied())
 }
 
-/// Returns a number that changes whenever a file on the device does, even if that change is only in the page cache.
-///
-/// Every change updates a ctime, which ext4 without a journal copies at once to the device's own cache. That cache has
-/// only metadata, so writing it back is cheap, and costs nothing on an unchanged disk.
-pub(crate) fn stamp(device: u64) -> io::Result<Option<u64>> {
-    let name = fs::read_link(sysfs_dir(device))?;
-    sys::start_writeback(&File::open(Path::new("/dev").join(name.file_name().unwrap_or_default()))?)?;
-    let fields = statistics(device)?;
-    Ok(fields.get(SECTORS_FIELD).zip(fields.get(IN_FLIGHT_FIELD)).map(|(done, pending)| done + pending))
+pub(super) fn device_name(device: u64) -> io::Result<OsString> {
+    Ok(fs::read_link(sysfs_dir(device))?.file_name().unwrap_or_default().to_owned())
 }
 
 /// Returns no fields if the device keeps no statistics.
@@ -52,11 +48,10 @@ fn sysfs_dir(device: u64) -> PathBuf {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::{FileExt, PermissionsExt};
-    use std::time::Duration;
+    use std::time::{Duration, Instant};
 
     use super::*;
-    use crate::embedded::storage::disk::{Disks, device, fs_dir};
+    use crate::embedded::storage::disk::{Disks, commit_every_second, device, fs_dir};
     use crate::embedded::storage::test_mount::TestMount;
     use crate::sync_counter::SyncCounter;
 
@@ -84,29 +79,25 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn the_stamp_changes_with_every_unsynced_change_and_not_with_reads() {
+    fn the_stamp_soon_shows_an_unsynced_change_in_place() {
         let temp = tempfile::tempdir().unwrap();
         let (disks, dir) = (Disks::open(temp.path().join("templates")).unwrap(), temp.path().join("disk"));
         disks.create(&dir, 1).unwrap();
         let (device, path) = (device(&dir).unwrap().unwrap(), fs_dir(&dir).join("file"));
-        let changes_stamp = |action: &dyn Fn() -> io::Result<()>| {
-            rustix::fs::syncfs(File::open(fs_dir(&dir)).unwrap()).unwrap();
-            // File timestamps are coarse.
+        fs::write(&path, "content").unwrap();
+        commit_every_second(&dir).unwrap();
+        rustix::fs::syncfs(fs::File::open(&path).unwrap()).unwrap();
+        let before = stamp(device).unwrap();
+
+        fs::File::options().write(true).open(&path).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+
+        // The default interval is 30 seconds.
+        let deadline = Instant::now() + Duration::from_secs(20);
+        while stamp(device).unwrap() == before && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(20));
-            let before = stamp(device).unwrap();
-            action().unwrap();
-            stamp(device).unwrap() != before
-        };
-
-        let results = [
-            changes_stamp(&|| fs::write(&path, "content")),
-            changes_stamp(&|| File::options().write(true).open(&path)?.write_all_at(b"C", 0)),
-            changes_stamp(&|| fs::set_permissions(&path, fs::Permissions::from_mode(0o600))),
-            changes_stamp(&|| fs::read(&path).map(drop)),
-            changes_stamp(&|| fs::remove_file(&path)),
-        ];
+        }
+        let after = stamp(device).unwrap();
         disks.destroy(&dir).unwrap();
-
-        assert_eq!(results, [true, true, true, false, true]);
+        assert_ne!(before, after);
     }
 }
