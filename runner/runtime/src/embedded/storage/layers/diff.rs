@@ -9,7 +9,6 @@ use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::{AsFd, BorrowedFd};
-use std::sync::Arc;
 
 use rustix::fs::{
     AtFlags, FileType, Mode, OFlags, SeekFrom, Stat, fstat, lgetxattr, llistxattr, openat, readlinkat, seek,
@@ -283,7 +282,7 @@ impl<W: Write> Walk<'_, W> {
                 });
             }
         }
-        self.builder.current.dirs.insert(path.clone(), Arc::new(dir_index));
+        self.builder.current.dirs.insert(path.clone(), dir_index.seal());
         pending.extend(subdirs.into_iter().rev());
         Ok(())
     }

@@ -6,6 +6,7 @@
 //! records removals, because a layer needs a whiteout for each.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::ops::{Deref, RangeInclusive};
 use std::sync::Arc;
 
 use rustix::fs::Stat;
@@ -33,15 +34,15 @@ pub(crate) fn file_clock_ns() -> i64 {
 pub(super) type Selection<'a> = HashMap<&'a [u8], BTreeSet<&'a [u8]>>;
 
 /// Consecutive indexes share their unchanged directories.
-type Dirs = BTreeMap<Vec<u8>, Arc<DirIndex>>;
+type Dirs = BTreeMap<Vec<u8>, Arc<SealedDir>>;
 
 fn serialize_dirs<S: Serializer>(dirs: &Dirs, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.collect_map(dirs.iter().map(|(path, dir)| (path, &**dir)))
+    serializer.collect_map(dirs.iter().map(|(path, dir)| (path, &dir.index)))
 }
 
 fn deserialize_dirs<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Dirs, D::Error> {
     let dirs = BTreeMap::<Vec<u8>, DirIndex>::deserialize(deserializer)?;
-    Ok(dirs.into_iter().map(|(path, dir)| (path, Arc::new(dir))).collect())
+    Ok(dirs.into_iter().map(|(path, dir)| (path, dir.seal())).collect())
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,6 +78,33 @@ pub(super) struct DirIndex {
     pub(super) opaque: u32,
 }
 
+/// A complete [`DirIndex`], with a summary that spares a selection from reading its entries.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct SealedDir {
+    index: DirIndex,
+    /// The last checkpoint at which an entry changed, or `u32::MAX` if one is racy.
+    changed: u32,
+    /// Narrow, because ext4 allocates a directory's files close together.
+    inodes: RangeInclusive<u64>,
+}
+
+impl DirIndex {
+    pub(super) fn seal(self) -> Arc<SealedDir> {
+        let inodes = || self.entries.values().map(|entry| entry.inode);
+        let inodes = inodes().min().unwrap_or(0)..=inodes().max().unwrap_or(0);
+        let changed = self.entries.values().map(IndexEntry::last_possible_change).max().unwrap_or(0);
+        Arc::new(SealedDir { index: self, changed, inodes })
+    }
+}
+
+impl Deref for SealedDir {
+    type Target = DirIndex;
+
+    fn deref(&self) -> &DirIndex {
+        &self.index
+    }
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct IndexEntry {
     inode: u64,
@@ -88,6 +116,12 @@ pub(super) struct IndexEntry {
     size: Option<i64>,
 }
 
+impl IndexEntry {
+    fn last_possible_change(&self) -> u32 {
+        if self.changed_at_ns == RACY_CTIME { u32::MAX } else { self.changed }
+    }
+}
+
 impl Index {
     pub(crate) fn inodes(&self) -> impl Iterator<Item = u64> {
         self.dirs.values().flat_map(|dir| dir.entries.values()).map(|entry| entry.inode)
@@ -96,15 +130,13 @@ impl Index {
     /// Selects the entries that a layer with all changes after checkpoint `from` may need, and their ancestors, given
     /// the `inodes` that have changed since this index.
     pub(super) fn select(&self, from: u32, inodes: &HashSet<u64>) -> Selection<'_> {
-        // Comparing with a range first is several times as fast as hashing the inode of every entry.
-        let range = inodes.iter().copied().min().unwrap_or(1)..=inodes.iter().copied().max().unwrap_or(0);
-        let is_needed = |entry: &IndexEntry| {
-            entry.changed > from
-                || entry.changed_at_ns == RACY_CTIME
-                || range.contains(&entry.inode) && inodes.contains(&entry.inode)
-        };
+        let inodes: BTreeSet<u64> = inodes.iter().copied().collect();
+        let is_needed =
+            |entry: &IndexEntry| entry.last_possible_change() > from || inodes.contains(&entry.inode);
+        let may_be_needed =
+            |dir: &SealedDir| dir.changed > from || inodes.range(dir.inodes.clone()).next().is_some();
         let mut selection = Selection::new();
-        for (path, dir) in &self.dirs {
+        for (path, dir) in self.dirs.iter().filter(|(_, dir)| may_be_needed(dir)) {
             for (name, _) in dir.entries.iter().filter(|(_, entry)| is_needed(entry)) {
                 let (mut parent, mut name) = (path.as_slice(), name.as_slice());
                 while selection.entry(parent).or_default().insert(name) && !parent.is_empty() {
