@@ -8,10 +8,13 @@ if legacy=$(command -v iptables-legacy); then
   PATH=/run/atoll-docker:$PATH
 fi
 
-# This directory is empty after each start of the sandbox.
-if mkdir /var/lib/docker/volumes 2>/dev/null; then
-  rm -rf /var/run/docker /var/run/docker.pid
-  mkdir -p /var/lib/docker-volumes && mount -o bind /var/lib/docker-volumes /var/lib/docker/volumes
+# This runs once after each start of the sandbox.
+if ! grep -q ' /var/lib/docker/volumes ' /proc/mounts; then
+  rm -rf /var/run/docker /var/run/docker.pid /run/containerd
+  # Docker would otherwise make its directory a mount point, and hide the mount below it.
+  mkdir -p /var/lib/docker/volumes /var/lib/docker-volumes && mount -o bind /var/lib/docker /var/lib/docker
+  # Volumes are kept apart, because the rest is temporary on an unpatched gVisor and in a virtual machine.
+  mount -o bind /var/lib/docker-volumes /var/lib/docker/volumes
   # gVisor has no MASQUERADE, so these SNAT rules replace Docker's own for outbound traffic.
   echo 1 >/proc/sys/net/ipv4/ip_forward
   for protocol in tcp udp; do

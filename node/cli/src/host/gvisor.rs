@@ -28,6 +28,7 @@ const FILES: Files = from_deploy![
     "gvisor-patches/12-time-wait.patch",
     "gvisor-patches/13-volume-appends.patch",
     "gvisor-patches/14-volume-locks.patch",
+    "gvisor-patches/15-overlay-layers.patch",
 ];
 
 /// Installs gVisor in `dir`, or by default where a node finds it.

@@ -30,6 +30,7 @@ fn docker_in_sandbox(internet: &Internet) {
 
     survives_a_second_engine_and_a_crash(&world, &sandbox);
     runs_builds_and_composes(&world, &sandbox);
+    loads_unusual_layers(&world, &sandbox);
     survives_pause_and_stop(&world, &sandbox);
     stays_isolated(internet, &world, &sandbox);
 
@@ -152,7 +153,7 @@ fn wait_for_preview(world: &World, sandbox: &TestSandbox<'_>) {
     });
 }
 
-/// Containers survive a pause, and volumes survive a stop.
+/// Running containers survive a pause. Images, containers and volumes survive a stop, and a fork has them too.
 fn survives_pause_and_stop(world: &World, sandbox: &TestSandbox<'_>) {
     let restart_after = |operation: &str| {
         for (operation, state) in
@@ -166,13 +167,44 @@ fn survives_pause_and_stop(world: &World, sandbox: &TestSandbox<'_>) {
         }
     };
     run(world, sandbox, "docker run --rm --volume data:/data small sh -c 'echo kept > /data/note'");
+    let change_once =
+        "[ -e /changed ] || { rm /www/page /bin/nc && touch /changed; }; ls /www /bin/nc; ls /changed";
+    run(world, sandbox, &format!("docker run --name changed web sh -c '{change_once}' 2>/dev/null"));
 
     restart_after("pause");
     wait_for_preview(world, sandbox);
 
     restart_after("stop");
-    import(world, sandbox);
-    assert_eq!(run(world, sandbox, "docker run --rm --volume data:/data small cat /data/note"), "kept\n");
+    let fork = world.api(0, Method::POST, &format!("/sandbox/{}/fork", sandbox.id), Some(json!({})));
+    let fork = world.track(&fork.expect(200).json());
+    for sandbox in [sandbox, &fork] {
+        assert_eq!(run(world, sandbox, "docker run --rm --volume data:/data small cat /data/note"), "kept\n");
+        assert_eq!(run(world, sandbox, "docker run --rm web ls /www"), "page\n");
+        assert_eq!(run(world, sandbox, "docker start --attach changed 2>/dev/null"), "/www:\n/changed\n");
+    }
+}
+
+/// Docker unpacks a layer's whiteouts, opaque directories, devices and file capabilities itself.
+fn loads_unusual_layers(world: &World, sandbox: &TestSandbox<'_>) {
+    let script = r#"
+import io, struct, sys, tarfile
+with tarfile.open(fileobj=sys.stdout.buffer, mode="w|", format=tarfile.PAX_FORMAT) as tar:
+    tar.add("small/bin", "bin")
+    device, program = tarfile.TarInfo("dev/null"), tarfile.TarInfo("program")
+    device.type, device.devmajor, device.devminor = tarfile.CHRTYPE, 1, 3
+    program.pax_headers["SCHILY.xattr.security.capability"] = struct.pack("<5I", 0x2000001, 1, 0, 0, 0).decode()
+    for entry in device, program:
+        tar.addfile(entry, io.BytesIO())
+"#;
+    run(world, sandbox, &format!("python3 -c '{script}' | docker import - unusual"));
+    run(world, sandbox, "docker run --rm unusual sh -c 'touch /program && [ -c /dev/null ]'");
+    run(world, sandbox, "docker save unusual | grep -qa security.capability");
+
+    let dockerfile =
+        "FROM small\nRUN mkdir /a && touch /a/old /b\nRUN rm -r /a /b && mkdir /a && touch /a/new";
+    run(world, sandbox, &format!("echo '{dockerfile}' | docker build --tag layered -"));
+    run(world, sandbox, "docker save layered > image.tar && docker rmi layered && docker load < image.tar");
+    assert_eq!(run(world, sandbox, "docker run --rm layered sh -c '[ ! -e /b ] && ls /a'"), "new\n");
 }
 
 /// Root in the sandbox can choose any source address, so spoofed packets must be dropped.

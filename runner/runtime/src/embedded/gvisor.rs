@@ -166,7 +166,7 @@ impl Gvisor {
         let polling = if program.is_colocated { Polling::Disabled } else { Polling::Adaptive };
         let arguments =
             arguments::build(&build.flags, program.network, program.docker, has_sidecars, polling, mode);
-        let spec = spec::build(program, root, &self.config.cpu_features).to_string();
+        let spec = spec::build(program, &build, root, &self.config.cpu_features).to_string();
         let program = format!("/{BINARIES_DIR}/{RUNSC}");
         Ok((GvisorCommand { program, arguments, spec }, mounts::executable(&build.dir)?))
     }

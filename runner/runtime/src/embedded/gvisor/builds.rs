@@ -4,7 +4,7 @@
 //! ```text
 //! <state>/gvisor/<release id>/    mounted in sandboxes; its modification time is that of its last use
 //!     runsc  gvisor-bin/          the binaries, whose digest is the release ID
-//!     flags                       the flags of runsc, which cannot be asked here if the disk is mounted noexec
+//!     flags  version              what runsc reports, because it cannot be asked here if the disk is mounted noexec
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,6 +26,7 @@ use crate::embedded::sys::SYSTEM_PATH;
 /// checkpoints and snapshots, which the runner does not know of.
 const UNUSED_BUILDS_MAX: usize = 4;
 const FLAGS_FILE: &str = "flags";
+const VERSION_FILE: &str = "version";
 const PARTIAL_DIR: &str = "partial";
 /// The version of the build that `deploy/gvisor.sh` makes.
 pub(super) const INCLUDED_VERSION: &str = "v0.0.0-20261203234649-79e94b173005+atoll.modified.2";
@@ -66,7 +67,7 @@ pub(crate) struct Build {
     pub(super) dir: PathBuf,
     pub(super) release: Release,
     pub(super) flags: BTreeSet<String>,
-    /// `None` if the copy cannot be executed in place.
+    /// `None` if the copy has no version file, and cannot be executed in place.
     version: Option<String>,
 }
 
@@ -216,7 +217,13 @@ impl Builds {
 
 impl Build {
     fn new(dir: PathBuf, release: Release, flags: BTreeSet<String>) -> Build {
-        Build { version: version_of(&dir.join(RUNSC)), dir, release, flags }
+        let version =
+            version_of(&dir.join(RUNSC)).or_else(|| fs::read_to_string(dir.join(VERSION_FILE)).ok());
+        Build { version, dir, release, flags }
+    }
+
+    pub(super) fn is_included(&self) -> bool {
+        self.version.as_deref() == Some(INCLUDED_VERSION)
     }
 }
 
@@ -262,6 +269,7 @@ fn write_files(dir: &Path, runsc: &Path, flags: &BTreeSet<String>) -> io::Result
         create_public_dir(&dir.join(SIDECAR_DIR))?;
         copy_binary(&sidecar, &dir.join(SIDECAR_DIR).join(sidecar.file_name().unwrap_or_default()))?;
     }
+    fs::write(dir.join(VERSION_FILE), version_of(runsc).unwrap_or_default())?;
     fs::write(dir.join(FLAGS_FILE), serde_json::to_vec(flags)?)
 }
 

@@ -3,9 +3,11 @@
 use std::collections::BTreeMap;
 use std::os::fd::{AsFd, OwnedFd};
 
+use atoll_api::isolation::DOCKER_DATA;
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 use serde_json::{Value, json};
 
+use super::builds::Build;
 use super::{Program, cpu_features};
 use crate::embedded::isolation::capabilities::{COMMON, WITH_DOCKER, oci_names};
 use crate::embedded::sandbox::machine_files::{MEMORY_LIMIT_OVERRIDE, PROC_OVERRIDES, SYS_OVERRIDES};
@@ -14,7 +16,7 @@ use crate::embedded::spawn::init::gvisor::{MACHINE_DIR, ROOTFS_DIR, SCRATCH};
 use crate::embedded::spawn::init::{DAEMON_DIR, ETC_FILES, OPEN_FILES};
 
 /// Builds the configuration. `features` are the CPU features that the sandbox sees.
-pub(super) fn build(program: &Program<'_>, root: &OwnedFd, features: &[String]) -> Value {
+pub(super) fn build(program: &Program<'_>, build: &Build, root: &OwnedFd, features: &[String]) -> Value {
     let shared_memory = format!("size={}", program.shared_memory_bytes);
     let kernel = [
         mount("/proc", "proc", "proc", &[]),
@@ -57,10 +59,12 @@ pub(super) fn build(program: &Program<'_>, root: &OwnedFd, features: &[String]) 
     for volume in program.shared_volumes {
         annotations.insert(format!("dev.gvisor.volume:/{ROOTFS_DIR}{}", volume.path), "true".to_owned());
     }
-    if program.docker {
-        // Docker's layers only work on gVisor's own file system. These hints make gVisor back it with a file
-        // instead of memory.
-        mounts.push(mount(atoll_api::isolation::DOCKER_DATA, "bind", SCRATCH, &["bind", "rw"]));
+    if program.docker && build.is_included() {
+        annotations.insert("dev.gvisor.layers-dir".to_owned(), DOCKER_DATA.to_owned());
+    } else if program.docker {
+        // On other builds, Docker's layers only work on gVisor's own file system. These hints make gVisor back it with
+        // a file instead of memory.
+        mounts.push(mount(DOCKER_DATA, "bind", SCRATCH, &["bind", "rw"]));
         for (name, value) in [("source", SCRATCH), ("type", "tmpfs"), ("share", "container")] {
             annotations.insert(format!("dev.gvisor.spec.mount.docker.{name}"), value.to_owned());
         }
