@@ -73,6 +73,11 @@ impl Replicas {
         Replicas::of(record, Retention::Named)
     }
 
+    /// Returns the replicas of a paused sandbox's memory, which supersedes that of its previous pause.
+    pub fn of_memory(record: &SandboxRecord, supersedes: Option<ImageRef>) -> Replicas {
+        Replicas::of(record, Retention::Unnamed { supersedes })
+    }
+
     /// Returns the replicas of an image that is to be listed in the history.
     pub fn of_history_entry(record: &SandboxRecord) -> Replicas {
         Replicas::of(record, Retention::Unnamed { supersedes: None })

@@ -160,6 +160,27 @@ pub fn next_owner(
     best_node(state, loads, &BTreeMap::new(), record, requirements, Some(record.placement.node_id))
 }
 
+/// Returns whether a paused sandbox's own node is healthy and has the capacity to resume it.
+pub fn can_resume_in_place(state: &RegionState, loads: &Loads, record: &SandboxRecord) -> bool {
+    is_healthy(loads, record.placement.node_id) && state.check_resume_capacity(record).is_ok()
+}
+
+/// Chooses another node to resume a paused sandbox on. Returns `None` if it can resume only on its own node.
+pub fn resume_target(
+    state: &RegionState,
+    loads: &Loads,
+    sandbox_id: SandboxId,
+    record: &SandboxRecord,
+) -> Option<Placement> {
+    record.replicated_memory().filter(|_| record.is_suspended() && state.is_movable(sandbox_id, record))?;
+    let node_id = next_owner(state, loads, record, &[]).filter(|node_id| is_healthy(loads, *node_id))?;
+    Some(Placement { node_id, generation: record.placement.generation.next() })
+}
+
+fn is_healthy(loads: &Loads, node_id: NodeId) -> bool {
+    loads.get(&node_id).is_some_and(|load| load.fault().is_none())
+}
+
 /// Prefers a node that has a working runner, then one that is not low on memory, not failing and not flapping,
 /// then one that has the sandbox's restore point, and then the least loaded. Load never excludes a node, because
 /// the sandbox would stay down.

@@ -63,6 +63,7 @@ pub use storage::fork_batch::ForkBatch;
 pub use storage::history::{History, HistoryCommand, HistoryEntry, Rollback};
 pub use storage::history_size::RetainedLayer;
 pub use storage::superseded::{SUPERSEDED_RETENTION_DAYS, SupersededDisk, SupersededOutcome};
+pub use storage::suspension::Suspension;
 pub use storage::volumes::{VOLUMES_MAX, VolumeAffinity, summarize_names};
 pub use timeline::{EventKind, TimelineEntry, Timelines};
 pub use usage::footprint::Footprint;

@@ -43,7 +43,7 @@ use atoll_runtime::Incarnation;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
@@ -82,6 +82,8 @@ pub struct Owner {
     pub(crate) egress_policies: Arc<EgressPolicies>,
     pub(crate) buckets: SandboxBuckets,
     pub(crate) specs: Mutex<SpecCache>,
+    /// Signals [`Owner::report_suspensions`].
+    has_paused: Notify,
 }
 
 impl Owner {
@@ -108,6 +110,7 @@ impl Owner {
             egress_policies,
             buckets: SandboxBuckets { cluster: node.cluster.clone(), secrets: node.secrets.clone() },
             specs: Mutex::default(),
+            has_paused: Notify::new(),
         }
     }
 
@@ -255,6 +258,7 @@ impl Owner {
         };
         let in_phase = |phase, reason| report_phase(phase, reason, None);
         let volumes = self.volumes_after(sandbox_id, &kind);
+        let is_pause = kind == ReportKind::Phase(Phase::Paused);
         let command = match kind {
             ReportKind::Phase(Phase::Failed { reason }) => match failure_cause {
                 Some(cause) => RegionCommand::ReportFailure {
@@ -325,7 +329,12 @@ impl Owner {
             }
         };
         match self.region.propose(command).await {
-            Ok(RegionOutcome::Applied) => self.save_volumes(sandbox_id, volumes).await,
+            Ok(RegionOutcome::Applied) => {
+                if is_pause {
+                    self.has_paused.notify_one();
+                }
+                self.save_volumes(sandbox_id, volumes).await
+            }
             Ok(RegionOutcome::Rejected(rejection)) => {
                 debug!(%sandbox_id, %generation, %rejection, "report rejected")
             }

@@ -24,6 +24,9 @@ const WAKER_KEY_NAME: &str = "a visitor";
 /// How long to retry a closed port. The sandbox's entrypoint may start listening later than its daemon.
 const PORT_READY_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a request waits for capacity in a full region. This leaves time to start the sandbox.
+const CAPACITY_TIMEOUT: Duration = Duration::from_millis(DIAL_DEADLINE_MS - 2_000);
+const CAPACITY_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The cooldown after a failed start, so that requests do not cause a restart loop.
 const FAILURE_COOLDOWN: Duration = Duration::from_secs(10);
 
@@ -131,25 +134,43 @@ impl WakingDialer {
             key_name: WAKER_KEY_NAME.to_owned(),
             permissions: None,
         };
+        let began = Instant::now();
         let _guard = self.locks.lock(sandbox_id).await;
         if self.has_failed_recently(sandbox_id) {
             return Ok(false);
         }
         loop {
             let record = self.perform(&caller, request_id, Get { sandbox: sandbox_id.into() }).await?.record;
-            match record.phase {
+            match record.phase_for_users() {
                 _ if record.desired == Desired::Deleted => return Ok(false),
                 Phase::Running => return Ok(true),
-                Phase::Pending | Phase::Lost | Phase::Failed { .. } => return Ok(false),
+                // Another node has started it, and the dial waits for the failover.
+                Phase::Lost => return Ok(record.desired == Desired::Running),
+                Phase::Failed { .. } => return Ok(false),
                 // Let the transition finish, so that the client that requested it sees the result.
                 Phase::Stopping | Phase::Pausing | Phase::Archiving => sleep(POLL_INTERVAL).await,
-                Phase::Starting | Phase::Resuming | Phase::Stopped | Phase::Paused | Phase::Archived => break,
+                Phase::Pending
+                | Phase::Starting
+                | Phase::Resuming
+                | Phase::Stopped
+                | Phase::Paused
+                | Phase::Archived => {
+                    break;
+                }
             }
         }
         info!(%sandbox_id, %request_id, "waking a sandbox for an incoming request");
-        let started = self.perform(&caller, request_id, Start { sandbox: sandbox_id.into() }).await;
-        let is_running = started.map(|started| started.record.phase == Phase::Running);
-        if is_running != Ok(true) {
+        let started = loop {
+            match self.perform(&caller, request_id, Start { sandbox: sandbox_id.into() }).await {
+                // Other sandboxes may pause before the dial's deadline.
+                Err(OpError::NoCapacity(_)) if began.elapsed() < CAPACITY_TIMEOUT => {
+                    sleep(CAPACITY_RETRY_DELAY).await
+                }
+                started => break started,
+            }
+        };
+        let is_running = started.map(|started| matches!(started.record.phase, Phase::Running | Phase::Lost));
+        if !matches!(is_running, Ok(true) | Err(OpError::NoCapacity(_))) {
             self.failures.lock().insert(sandbox_id, Instant::now());
         }
         if let Err(error) = &is_running {

@@ -152,6 +152,8 @@ impl GarbageCollector {
                 state.sandboxes.values().filter_map(|sandbox| sandbox.storage.last_restore_point.as_ref());
             images.extend(restore_points.map(|saved| saved.image.clone()));
             images.extend(state.sandboxes.values().filter_map(|sandbox| sandbox.storage.memory.clone()));
+            images
+                .extend(state.sandboxes.values().filter_map(|sandbox| sandbox.replicated_memory().cloned()));
             let histories = state.sandboxes.values().flat_map(|sandbox| sandbox.storage.history.images());
             images.extend(histories.cloned());
         });

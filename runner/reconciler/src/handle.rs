@@ -370,6 +370,16 @@ impl RunnerHandle {
         Ok(Released { disk, memory, taken_at_ms })
     }
 
+    /// Stores the memory of a paused sandbox as an image of the repository `name`. Returns `None` if the memory is not on
+    /// disk.
+    pub async fn save_memory(
+        &self,
+        incarnation: Incarnation,
+        name: &str,
+    ) -> Result<Option<CommittedImage>, RuntimeError> {
+        self.operations.save_memory(incarnation, name).await
+    }
+
     /// Requests an immediate checkpoint if the disk has changed since mark `since`. Returns whether it has
     /// changed.
     pub async fn save(&self, incarnation: Incarnation, since: Option<u64>) -> Result<bool, RuntimeError> {

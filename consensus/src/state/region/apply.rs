@@ -93,6 +93,10 @@ impl RegionState {
             ReportDiskPressure { sandbox_id, placement, is_frozen } => {
                 self.report_disk_pressure(sandbox_id, placement, is_frozen)
             }
+            ReportSuspended { sandbox_id, placement, desired_version, memory, now_ms } => {
+                self.report_suspended(sandbox_id, placement, desired_version, memory, now_ms)
+            }
+            ResumeOn { sandbox_id, placement, now_ms } => self.resume_on(sandbox_id, placement, now_ms),
             ReportAhead { sandbox_id, placement, is_ahead } => {
                 self.report_ahead(sandbox_id, placement, is_ahead)
             }
@@ -278,6 +282,7 @@ impl RegionState {
         let node_id = record.placement.node_id;
         let observed = self.timelines.observe(&record);
         change(&mut record);
+        record.expire_suspension();
         self.track_node_isolation(&mut record, node_id, &phase);
         if !was_running && record.desired == Desired::Running {
             record.restart_timeout();

@@ -225,6 +225,21 @@ pub enum RegionCommand {
         placement: Placement,
         is_ahead: bool,
     },
+    /// Records that a paused sandbox's memory is on disk, and its image once that and the disk are replicated. Requires
+    /// [`ClusterState::is_upgraded`](crate::state::cluster::ClusterState::is_upgraded).
+    ReportSuspended {
+        sandbox_id: SandboxId,
+        placement: Placement,
+        desired_version: u64,
+        memory: Option<ImageRef>,
+        now_ms: u64,
+    },
+    /// Starts a paused sandbox on another node, from its [replicated memory](super::SandboxRecord::replicated_memory).
+    ResumeOn {
+        sandbox_id: SandboxId,
+        placement: Placement,
+        now_ms: u64,
+    },
     /// Records whether the sandbox's daemon has stopped responding.
     ReportUnresponsive {
         sandbox_id: SandboxId,

@@ -29,7 +29,7 @@ pub struct NodeUsage {
 
 impl NodeUsage {
     /// A running sandbox uses all its resources. A paused sandbox releases its CPUs, and a stopped sandbox
-    /// keeps only its disk and slot. A sandbox that is marked deleted releases everything immediately, which
+    /// keeps only its disk. A sandbox that is marked deleted releases everything immediately, which
     /// is safe because its limits still apply until the owner removes it.
     pub fn of(resources: Resources, desired: Desired) -> NodeUsage {
         let Resources { cpu, memory_gib, disk_gib } = resources;
@@ -47,6 +47,7 @@ impl NodeUsage {
     /// Returns the resources reserved for the sandbox, which are zero if it has no node.
     pub fn for_record(record: &SandboxRecord) -> NodeUsage {
         match record.has_node() {
+            true if record.is_suspended() => NodeUsage::of(record.spec.resources, Desired::Stopped),
             true => NodeUsage::of(record.spec.resources, record.desired),
             false => NodeUsage::default(),
         }
@@ -136,6 +137,8 @@ pub(super) struct NodeIndex {
     /// The subset of `sandbox_ids` whose image comes from a build.
     pub(super) from_builds: BTreeSet<SandboxId>,
     pub(super) usage: NodeUsage,
+    /// The number of sandboxes that [use memory](SandboxRecord::uses_memory).
+    pub(super) slots: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -189,6 +192,7 @@ impl Index {
             on_node.sandbox_ids.insert(sandbox_id);
             on_node.from_builds.extend(record.origin.build.map(|_| sandbox_id));
             on_node.usage = on_node.usage.plus(NodeUsage::for_record(record));
+            on_node.slots += u64::from(record.uses_memory());
         }
         let used = self.usage_map(record).entry(record.organization_id).or_default();
         *used = used.plus(NodeUsage::for_record(record));
@@ -258,6 +262,7 @@ impl Index {
             on_node.sandbox_ids.remove(&sandbox_id);
             on_node.from_builds.remove(&sandbox_id);
             on_node.usage = on_node.usage.minus(NodeUsage::for_record(record));
+            on_node.slots -= u64::from(record.uses_memory());
             if on_node.sandbox_ids.is_empty() {
                 self.by_node.remove(&node_id);
             }

@@ -104,6 +104,7 @@ impl SandboxRecord {
         } = access;
         let Storage {
             memory,
+            suspension,
             restore_point_failure,
             is_unsaved,
             // Each command records the disk that its successor starts from.
@@ -130,6 +131,7 @@ impl SandboxRecord {
                 *destroy_at_ms = None;
                 // The parent's node has not captured the memory yet.
                 *memory = None;
+                *suspension = None;
             }
             Successor::Snapshot { snapshot, built_for } => {
                 snapshot.organization_id = Some(*organization_id);
@@ -147,6 +149,7 @@ impl SandboxRecord {
                 *restore_point_failure = None;
                 *is_unsaved = false;
                 *stop_reason = None;
+                *suspension = None;
             }
             Successor::Move { to, memory_image } => {
                 *placement = to;
@@ -155,9 +158,9 @@ impl SandboxRecord {
             }
             Successor::Failover { to } => {
                 *placement = to;
-                // Only the previous owner had the memory image. A queued sandbox had no owner, so it keeps its image.
+                // Only the previous owner had any other memory image. A queued sandbox had no owner, so it keeps its image.
                 if waiting.take().is_none() {
-                    *memory = None;
+                    *memory = suspension.as_ref().and_then(|suspension| suspension.memory.clone());
                 }
                 *restore_point_failure = None;
                 *is_unsaved = false;

@@ -236,9 +236,20 @@ impl RegionState {
         self.members(pool_id).filter(|(_, record)| record.is_ready()).count()
     }
 
-    /// Resources that are reserved for the node's sandboxes.
+    /// Resources that are reserved for the node's sandboxes, where `sandboxes` is the number of slots in use.
     pub fn usage(&self, node_id: NodeId) -> NodeUsage {
-        self.index.by_node.get(&node_id).map(|on_node| on_node.usage).unwrap_or_default()
+        let Some(on_node) = self.index.by_node.get(&node_id) else { return NodeUsage::default() };
+        // Earlier releases reserve a slot for every sandbox, and their commands must replay unchanged.
+        if self.needs_migration() {
+            on_node.usage
+        } else {
+            NodeUsage { sandboxes: on_node.slots, ..on_node.usage }
+        }
+    }
+
+    /// The number of sandboxes and volumes on the node, including stopped ones.
+    pub fn sandbox_count(&self, node_id: NodeId) -> u64 {
+        self.index.by_node.get(&node_id).map_or(0, |on_node| on_node.usage.sandboxes)
     }
 
     /// Sandboxes whose `destroy_at_ms` has passed and that are not marked deleted yet, earliest first.

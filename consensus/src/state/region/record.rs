@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     CapturePurpose, Disk, History, IdempotencyKey, Intervals, SavedDisk, SnapshotTaken, SupersededDisk,
-    Waiting, Warm,
+    Suspension, Waiting, Warm,
 };
 
 mod stored;
@@ -93,6 +93,8 @@ pub struct Storage {
     pub superseded: Vec<SupersededDisk>,
     /// The memory image to resume from after a move, a fork or a create from a snapshot. Cleared once the sandbox runs.
     pub memory: Option<ImageRef>,
+    /// Set while the sandbox's memory is on disk.
+    pub suspension: Option<Suspension>,
     /// Pending requests to save the disk as an image, by sequence number.
     pub captures: BTreeMap<u64, CapturePurpose>,
     /// The number of captures requested so far.

@@ -104,6 +104,10 @@ impl RegionState {
         }
         for (sandbox_id, record) in &mut self.sandboxes {
             self.index.changes.push(*sandbox_id);
+            // A backup does not include the memory of paused sandboxes.
+            if let Some(suspension) = &mut record.storage.suspension {
+                suspension.memory = None;
+            }
             let in_disk = match &mut record.storage.disk {
                 Disk::Saved(saved) => Some(saved),
                 Disk::Image | Disk::Awaited => None,

@@ -7,4 +7,5 @@ pub(super) mod fork_batch;
 pub(super) mod history;
 pub(super) mod history_size;
 pub(super) mod superseded;
+pub(super) mod suspension;
 pub(super) mod volumes;

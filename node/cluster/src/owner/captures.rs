@@ -5,6 +5,7 @@ mod requested;
 mod restore_point;
 mod snapshots;
 mod superseded;
+mod suspensions;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -27,7 +27,7 @@ pub struct Capacity {
     pub memory_gib: Option<u32>,
     /// Disk space in GiB. Disks are sparse, so the default is 16 × the free space in `data_dir`, and at least 100.
     pub disk_gib: Option<u32>,
-    /// The maximum number of sandboxes, including stopped ones that are not archived. Default: 1000.
+    /// The maximum number of sandboxes that run or are frozen in memory, and of volumes. Default: 1000.
     pub sandboxes_max: Option<u32>,
     /// How many starts, stops, deletes and saves run at once. Default: one per CPU, from 16 to 128, and at least 4 × `concurrent_saves`.
     pub concurrent_operations: Option<u32>,

@@ -130,7 +130,7 @@ impl ClusterHandler {
                 let records = state.assignments(node_id).filter(|(_, record)| record.is_volume());
                 let volume_slots: u64 =
                     records.map(|(_, record)| NodeUsage::for_record(record).sandboxes).sum();
-                sandboxes.insert(node_id, state.usage(node_id).sandboxes.saturating_sub(volume_slots) as u32);
+                sandboxes.insert(node_id, state.sandbox_count(node_id).saturating_sub(volume_slots) as u32);
                 volumes.insert(node_id, volume_slots as u32);
             }
             let ready = |pool_id| (pool_id, state.ready_members(pool_id) as u32);

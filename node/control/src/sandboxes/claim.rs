@@ -139,7 +139,7 @@ impl RegionHandler {
     /// help.
     pub(crate) async fn evict_warm_for(&self, view: &SandboxView) -> bool {
         let record = &view.record;
-        let current = NodeUsage::of(record.spec.resources, record.desired);
+        let current = NodeUsage::for_record(record);
         let additional = NodeUsage::of(record.spec.resources, Desired::Running).saturating_sub(current);
         self.evict_warm_on(record.placement.node_id, additional).await
     }

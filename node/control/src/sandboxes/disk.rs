@@ -326,6 +326,7 @@ impl RegionHandler {
         disks.insert(0, disk_saver::Disk::new(view.sandbox_id, &view.record));
         let disks = disks.into_iter().map(disk_saver::Disk::requiring_flush).collect();
         self.disks.save(disks, deadline).await?;
+        self.wait_for_suspension(view.sandbox_id, deadline).await?;
         self.find(caller, sandbox)
     }
 

@@ -7,10 +7,11 @@ use atoll_api::ids::SandboxId;
 use atoll_api::sandbox::{Desired, Phase};
 use atoll_cluster::owner::disk_saver::{Cause, Disk, Unsaved};
 use atoll_common::clock::now_ms;
+use atoll_consensus::plan;
 use atoll_consensus::state::region::{RegionCommand, RestorePointFailure, RestorePointState, SandboxRecord};
 use atoll_ops::*;
 use tokio::time::Instant;
-use tracing::{info, warn};
+use tracing::{debug, info, warn};
 
 use crate::plane::not_found;
 use crate::region::{RegionHandler, SETTLE_TIMEOUT};
@@ -19,6 +20,7 @@ use crate::region::{RegionHandler, SETTLE_TIMEOUT};
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a delete waits for the volumes of its sandbox.
 const DELETE_SAVE_TIMEOUT: Duration = Duration::from_secs(10);
+const START_ATTEMPTS_MAX: u32 = 4;
 
 const MEMORY_LOST: &str =
     "the sandbox was restarted from its files, because its memory was lost while it was paused";
@@ -57,11 +59,15 @@ impl RegionHandler {
         if view.record.desired == Desired::Archived {
             self.restore(&view).await?;
         } else if !(view.record.phase == Phase::Running && view.record.desired == Desired::Running) {
-            match self.set_desired(view.sandbox_id, Desired::Running).await {
-                Err(OpError::NoCapacity(_)) if self.evict_warm_for(&view).await => {
-                    self.set_desired(view.sandbox_id, Desired::Running).await?;
+            let mut attempts = 1;
+            loop {
+                match self.propose_start(&view).await {
+                    // Concurrent starts have taken the capacity of the chosen node.
+                    Err(OpError::NoCapacity(_))
+                        if view.record.is_suspended() && attempts < START_ATTEMPTS_MAX => {}
+                    proposed => break proposed?,
                 }
-                proposed => proposed?,
+                attempts += 1;
             }
         }
         let settled = self
@@ -72,6 +78,29 @@ impl RegionHandler {
             })
             .await?;
         settled.ok_or_else(|| not_found(sandbox))
+    }
+
+    /// Starts the sandbox on its node, or a paused one on another node if its own is full or unhealthy.
+    async fn propose_start(&self, view: &SandboxView) -> Result<(), OpError> {
+        let (sandbox_id, loads) = (view.sandbox_id, self.peers.loads());
+        let target = self.group.read(|state| {
+            let record = state.sandboxes.get(&sandbox_id)?;
+            let must_move = record.is_suspended() && !plan::can_resume_in_place(state, &loads, record);
+            must_move.then(|| plan::resume_target(state, &loads, sandbox_id, record))?
+        });
+        if let Some(placement) = target {
+            match self.propose(RegionCommand::ResumeOn { sandbox_id, placement, now_ms: now_ms() }).await {
+                Err(OpError::NoCapacity(message)) => return Err(OpError::NoCapacity(message)),
+                Err(error) => debug!(%sandbox_id, %error, "cannot resume a sandbox on another node"),
+                Ok(()) => return Ok(()),
+            }
+        }
+        match self.set_desired(sandbox_id, Desired::Running).await {
+            Err(OpError::NoCapacity(_)) if self.evict_warm_for(view).await => {
+                self.set_desired(sandbox_id, Desired::Running).await
+            }
+            proposed => proposed,
+        }
     }
 
     pub(crate) async fn stop(
@@ -185,7 +214,35 @@ impl RegionHandler {
         if let Some(pending) = self.pending_uploads(&view.record, deadline).await {
             return Err(OpError::unavailable(format!("the sandbox is paused, but not saved: {pending}"), 5));
         }
-        if can_replicate { self.find(caller, &view.sandbox_id.into()) } else { Ok(view) }
+        self.wait_for_suspension(view.sandbox_id, deadline).await?;
+        self.find(caller, &view.sandbox_id.into())
+    }
+
+    /// Waits until a paused sandbox has released its reservation, and its memory is replicated if that is possible.
+    pub(crate) async fn wait_for_suspension(
+        &self,
+        sandbox_id: SandboxId,
+        deadline: Instant,
+    ) -> Result<(), OpError> {
+        if !self.cluster.is_upgraded() {
+            return Ok(());
+        }
+        let timeout = deadline.saturating_duration_since(Instant::now());
+        let settled = self.wait_for(sandbox_id, timeout, |record| !record.is_suspension_due(false)).await?;
+        let Some(SandboxView { record, .. }) = settled else { return Ok(()) };
+        if record.phase == Phase::Lost && record.desired == Desired::Paused && record.has_lost_memory() {
+            Err(OpError::node_lost("before its memory was saved"))
+        } else if !record.is_suspension_due(self.disks.can_replicate()) {
+            Ok(())
+        } else if record.is_suspended() {
+            let message = "the sandbox is paused, but its memory has no replica yet; check the free disk space of \
+                           the region's nodes, and repeat the request";
+            Err(OpError::unavailable(message, 10))
+        } else {
+            Err(OpError::save_pending(
+                "the sandbox is paused, but its memory is still being saved".to_owned(),
+            ))
+        }
     }
 
     pub(crate) async fn delete(

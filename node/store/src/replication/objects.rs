@@ -39,7 +39,7 @@ pub enum Referrer {
     Snapshot,
     /// A snapshot whose image came from an external registry.
     PulledSnapshot,
-    /// A checkpoint that a sandbox can roll back to.
+    /// A checkpoint that a sandbox can roll back to, or the memory of a paused sandbox.
     History,
     /// Tags are not in Raft, so a replica includes the tag's record.
     Tag(NameRecord),
@@ -68,7 +68,7 @@ impl Object {
 /// The restore points and archives of a region's sandboxes and volumes. Each includes the layers of its base image.
 pub(super) fn disks(state: &RegionState) -> Vec<Object> {
     let live = state.sandboxes.iter().filter(|(_, record)| record.desired != Desired::Deleted);
-    let histories = live.clone().flat_map(|(_, record)| history(record));
+    let histories = live.clone().flat_map(|(_, record)| history(record).chain(paused_memory(record)));
     live.filter_map(|(&sandbox_id, record)| {
         let saved = record.restore_point()?;
         let referrer = Referrer::Sandbox { sandbox_id, placement: record.placement, saved: saved.clone() };
@@ -111,6 +111,12 @@ fn history(record: &SandboxRecord) -> impl Iterator<Item = Object> {
         let replicas = record.durability().copies + 1;
         entry.images().filter_map(object).map(move |object| Object { replicas, ..object })
     })
+}
+
+fn paused_memory(record: &SandboxRecord) -> Option<Object> {
+    let object =
+        Object::new(ObjectKind::Sandbox, &record.name, record.replicated_memory()?, Referrer::History)?;
+    Some(Object { replicas: record.durability().copies + 1, ..object })
 }
 
 /// The disk and memory images of snapshots, including built and pulled images.

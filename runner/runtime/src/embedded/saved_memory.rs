@@ -107,6 +107,9 @@ pub(crate) fn write(
 ) -> io::Result<()> {
     let dir = dir(&sandbox.dir);
     let written = write_to(&dir, context, sandbox, live, check_locks).and_then(|()| {
+        if fs::symlink_metadata(dir.join(VERSIONS_FILE)).is_ok() {
+            return Err(io::Error::other("gVisor has written a file that only the runner may write"));
+        }
         for file in files_in(&dir)? {
             open_file(&file)?.sync_all()?;
         }
@@ -276,16 +279,18 @@ pub(crate) fn read(context: &HostContext, sandbox: &Sandbox) -> io::Result<Optio
         return Err(io::Error::other("the process that saved it has not exited yet"));
     }
     let dir = dir(&sandbox.dir);
-    let _hold = sandbox.mount_disk(&context.disks)?;
-    let (files, versions_path) = (dir.join(EXPORTED_STATE_DIR), dir.join(VERSIONS_FILE));
-    // Remove leftovers from an earlier call.
-    remove(&files)?;
-    match fs::remove_file(&versions_path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
+    let versions_path = dir.join(VERSIONS_FILE);
+    // An earlier call has added the metadata if it has written the last file. Its stream may still be reading them.
+    if fs::read(&versions_path).ok() != Some(serde_json::to_vec(&versions)?) {
+        let _hold = sandbox.mount_disk(&context.disks)?;
+        remove(&dir.join(EXPORTED_STATE_DIR))?;
+        match fs::remove_file(&versions_path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+        files_in(&dir)?;
+        add_metadata(sandbox, &dir, &versions)?;
     }
-    files_in(&dir)?;
-    add_metadata(sandbox, &dir, &versions)?;
     stream(move |out| write_layer(&OverlayDirs::plain(&dir), out)).map(Some)
 }
 

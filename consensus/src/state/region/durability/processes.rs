@@ -31,7 +31,9 @@ impl SandboxRecord {
     /// Returns whether a start would find no memory to resume, although no client has asked to discard it.
     pub fn has_lost_memory(&self) -> bool {
         match self.desired {
-            Desired::Paused => matches!(self.phase, Phase::Lost | Phase::Stopped | Phase::Failed { .. }),
+            Desired::Paused => {
+                matches!(self.phase_for_users(), Phase::Lost | Phase::Stopped | Phase::Failed { .. })
+            }
             Desired::Stopped | Desired::Archived => self.termination.is_some_and(|termination| {
                 matches!(termination.reason, TerminationReason::NodeLost | TerminationReason::NodeRestarted)
             }),

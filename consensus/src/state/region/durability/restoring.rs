@@ -41,18 +41,21 @@ impl SandboxRecord {
         self.storage.is_unsaved = false;
     }
 
-    /// Returns the phase shown to users. A stopped sandbox on a lost node still appears stopped if its disk
-    /// is available elsewhere.
+    /// Returns the phase shown to users. A stopped or paused sandbox on a lost node keeps that phase if its disk and
+    /// memory are available elsewhere.
     pub fn phase_for_users(&self) -> &Phase {
         let owner = self.placement.node_id;
         let has_replica =
             |saved: &SavedDisk| saved.is_in_bucket() || saved.holders.iter().any(|node_id| *node_id != owner);
         let is_recoverable = self.phase == Phase::Lost
-            && self.desired == Desired::Stopped
             && !self.storage.is_unsaved
             && self.storage.last_restore_point.as_ref().is_some_and(has_replica)
             && self.durability().can_fail_over();
-        if is_recoverable { &Phase::Stopped } else { &self.phase }
+        match self.desired {
+            Desired::Stopped if is_recoverable => &Phase::Stopped,
+            Desired::Paused if is_recoverable && self.replicated_memory().is_some() => &Phase::Paused,
+            _ => &self.phase,
+        }
     }
 }
 

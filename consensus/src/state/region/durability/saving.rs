@@ -246,7 +246,7 @@ impl RegionState {
             {
                 SaveNeed::Nothing
             }
-            Phase::Lost if *record.phase_for_users() == Phase::Stopped && !self.awaits_owner(record) => {
+            Phase::Lost if *record.phase_for_users() != Phase::Lost && !self.awaits_owner(record) => {
                 SaveNeed::Nothing
             }
             Phase::Lost => SaveNeed::NodeLost,

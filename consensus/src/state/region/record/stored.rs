@@ -14,8 +14,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::state::region::{
     Access, CapturePurpose, Disk, Failover, History, IdempotencyKey, Intervals, Origin, Resize,
-    RestorePointFailure, SandboxRecord, SavedDisk, SnapshotTaken, Storage, SupersededDisk, Timeout, Waiting,
-    Warm,
+    RestorePointFailure, SandboxRecord, SavedDisk, SnapshotTaken, Storage, SupersededDisk, Suspension,
+    Timeout, Waiting, Warm,
 };
 
 #[derive(Serialize, Deserialize)]
@@ -88,6 +88,8 @@ pub(super) struct StoredRecord {
     public_ports: BTreeSet<u16>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     memory: Option<ImageRef>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    suspension: Option<Suspension>,
     #[serde(default, skip_serializing_if = "is_zero")]
     previews_revoked_at_ms: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -165,6 +167,7 @@ impl From<SandboxRecord> for StoredRecord {
             request: record.origin.request,
             public_ports: record.access.public_ports,
             memory: record.storage.memory,
+            suspension: record.storage.suspension,
             previews_revoked_at_ms: record.access.previews_revoked_at_ms,
             untouched_since_ms: record.untouched_since_ms,
             waiting: record.waiting,
@@ -219,6 +222,7 @@ impl From<StoredRecord> for SandboxRecord {
                 history: stored.history,
                 restore_point_failure: stored.checkpoint_failure,
                 memory: stored.memory,
+                suspension: stored.suspension,
                 captures: stored.captures,
                 captures_asked: stored.captures_asked,
                 snapshot_taken: stored.snapshot_taken,

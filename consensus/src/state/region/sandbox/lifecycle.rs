@@ -186,12 +186,19 @@ impl RegionState {
         let share = NodeUsage::of(record.spec.resources, record.desired);
         // If the sandbox stays on its node, do not count its reservation twice.
         let is_same_node = record.placement.node_id == placement.node_id && record.has_node();
-        let own = if is_same_node { share } else { NodeUsage::default() };
+        let own = if is_same_node { NodeUsage::for_record(record) } else { NodeUsage::default() };
         self.check_capacity_excluding(placement.node_id, share, own)?;
         let last = record.storage.last_restore_point.as_ref().filter(|_| record.phase != Phase::Pending);
         let last = last.map(|saved| self.failover_restore_point(record.placement.node_id, saved));
 
         self.update_record(sandbox_id, |record| {
+            // The bucket's copy may be older than the memory.
+            if last
+                .as_ref()
+                .is_some_and(|last| record.restore_point().is_some_and(|it| it.image != last.image))
+            {
+                record.storage.suspension = None;
+            }
             record.pass_to(Successor::Failover { to: placement });
             if let Some(saved) = last {
                 record.storage.disk = Disk::Saved(saved.clone());
@@ -247,10 +254,10 @@ impl RegionState {
         }
         match desired {
             Desired::Running => {
-                let own = NodeUsage::of(record.spec.resources, record.desired);
+                let own = NodeUsage::for_record(record);
                 let additional = NodeUsage::of(record.spec.resources, desired).saturating_sub(own);
                 self.check_quota(record.organization_id, additional)?;
-                self.check_resume_capacity(record.placement.node_id, record.spec.resources, own)?;
+                self.check_resume_capacity(record)?;
             }
             Desired::Paused => check_pause(record)?,
             Desired::Archived => check_archive(record)?,

@@ -1,7 +1,7 @@
 //! Changes to a sandbox's resources and to the time at which it is deleted.
 
 use atoll_api::ids::SandboxId;
-use atoll_api::sandbox::{Phase, Placement, Resources};
+use atoll_api::sandbox::{Desired, Phase, Placement, Resources};
 
 use crate::state::region::apply::ApplyResult;
 use crate::state::region::index::NodeUsage;
@@ -21,8 +21,8 @@ impl RegionState {
         let has_owner = record.has_node();
         if has_owner {
             let node = self.nodes.get(&record.placement.node_id).ok_or(RegionRejection::NodeUnknown)?;
-            let additional = NodeUsage::of(resources, record.desired)
-                .saturating_sub(NodeUsage::of(record.spec.resources, record.desired));
+            let desired = if record.is_suspended() { Desired::Stopped } else { record.desired };
+            let additional = NodeUsage::of(resources, desired).saturating_sub(NodeUsage::for_record(record));
             self.check_quota(record.organization_id, additional)?;
             let free = node.free(self.usage(record.placement.node_id));
             let fits = additional.cpu <= free.cpu

@@ -121,6 +121,7 @@ impl SandboxRecord {
             _ if self.failure_cause() == Some(FailureCause::OutOfMemory) => Some(Oom),
             (_, Phase::Failed { .. }) => Some(Failed),
             (Phase::Stopped | Phase::Archiving, Phase::Lost) => return,
+            (_, Phase::Lost) if self.replicated_memory().is_some() => return,
             (_, Phase::Lost) => Some(NodeLost),
             (Phase::Running, Phase::Pending) if self.storage.memory.is_none() => Some(Drained),
             // The node has returned, and either completes the stop or still has the processes.

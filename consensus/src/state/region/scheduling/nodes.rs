@@ -6,7 +6,9 @@ use atoll_api::sandbox::{Desired, Phase, Resources};
 
 use crate::state::region::apply::ApplyResult;
 use crate::state::region::index::NodeUsage;
-use crate::state::region::{FencePromise, NodeHealth, RegionNode, RegionRejection, RegionState, RemovalLock};
+use crate::state::region::{
+    FencePromise, NodeHealth, RegionNode, RegionRejection, RegionState, RemovalLock, SandboxRecord,
+};
 
 impl RegionState {
     pub(crate) fn bootstrap_region(
@@ -170,7 +172,7 @@ impl RegionState {
         if node.health != NodeHealth::Ready || !node.removal_locks.is_empty() {
             return Err(RegionRejection::NodeNotReady);
         }
-        let free = node.free(self.usage(node_id).minus(reserved));
+        let free = node.free(self.usage(node_id).saturating_sub(reserved));
         let fits = requested.cpu <= free.cpu
             && requested.memory_gib <= free.memory_gib
             && requested.disk_gib <= free.disk_gib
@@ -178,22 +180,18 @@ impl RegionState {
         if fits { Ok(()) } else { Err(RegionRejection::InsufficientCapacity) }
     }
 
-    /// Checks that a sandbox can resume on its current node, even if that node is cordoned. Its disk and slot
-    /// are still reserved, so only CPU and memory are checked.
-    pub(crate) fn check_resume_capacity(
-        &self,
-        node_id: NodeId,
-        resources: Resources,
-        reserved: NodeUsage,
-    ) -> ApplyResult {
+    /// Checks that a sandbox can resume on its current node, even if that node is cordoned. Its disk is still reserved.
+    pub(crate) fn check_resume_capacity(&self, record: &SandboxRecord) -> ApplyResult {
+        let node_id = record.placement.node_id;
         let node = self.nodes.get(&node_id).ok_or(RegionRejection::NodeUnknown)?;
         if !node.removal_locks.is_empty() {
             return Err(RegionRejection::NodeNotReady);
         }
-        let requested = NodeUsage::of(resources, Desired::Running);
+        let requested = NodeUsage::of(record.spec.resources, Desired::Running)
+            .saturating_sub(NodeUsage::for_record(record));
         let free = node.free(self.usage(node_id));
-        let fits = requested.cpu - reserved.cpu <= free.cpu
-            && requested.memory_gib - reserved.memory_gib <= free.memory_gib;
+        let has_slot = record.uses_memory() || self.needs_migration() || free.sandboxes > 0;
+        let fits = requested.cpu <= free.cpu && requested.memory_gib <= free.memory_gib && has_slot;
         if fits { Ok(()) } else { Err(RegionRejection::InsufficientCapacity) }
     }
 }

@@ -468,6 +468,12 @@ impl RegionState {
             if record.restore_point().is_none_or(|current| current.taken_at_ms < saved.taken_at_ms) {
                 record.storage.restore_point_failure = None;
             }
+            // The sandbox may have resumed and written, before its owner has reported that.
+            if record.desired != Desired::Paused
+                && record.restore_point().is_some_and(|it| it.image != saved.image)
+            {
+                record.storage.suspension = None;
+            }
             let in_bucket = record.storage.last_restore_point.take().and_then(|current| current.in_bucket);
             record.storage.last_restore_point = Some(SavedDisk { in_bucket, ..saved });
         }

@@ -527,6 +527,6 @@ impl RegionState {
             return Err(RegionRejection::NodeNotReady);
         }
         self.check_quota(record.organization_id, share.saturating_sub(reserved))?;
-        self.check_resume_capacity(node_id, record.spec.resources, reserved)
+        self.check_resume_capacity(record)
     }
 }

@@ -137,6 +137,11 @@ fn any_command() -> impl Strategy<Value = RegionCommand> {
             .prop_map(|(sandbox_id, placement, now_ms)| PlaceSandbox { sandbox_id, placement, now_ms }),
         2 => (a_sandbox(), a_placement(), a_time())
             .prop_map(|(sandbox_id, placement, now_ms)| FailOver { sandbox_id, placement, now_ms }),
+        2 => (a_sandbox(), a_placement(), a_time())
+            .prop_map(|(sandbox_id, placement, now_ms)| ResumeOn { sandbox_id, placement, now_ms }),
+        2 => (a_sandbox(), a_placement(), 0..4u64, a_time()).prop_map(|(sandbox_id, placement, desired_version, now_ms)| {
+            ReportSuspended { sandbox_id, placement, desired_version, memory: Some("memory".into()), now_ms }
+        }),
         8 => (a_sandbox(), a_desired(), a_time())
             .prop_map(|(sandbox_id, desired, now_ms)| SetDesired { sandbox_id, desired, now_ms, reason: None }),
         8 => (a_sandbox(), a_placement(), 0..4u64, a_phase(), a_time()).prop_map(
@@ -296,6 +301,7 @@ impl Step {
         match &mut command {
             RegionCommand::PlaceSandbox { sandbox_id, placement, .. }
             | RegionCommand::FailOver { sandbox_id, placement, .. }
+            | RegionCommand::ResumeOn { sandbox_id, placement, .. }
             | RegionCommand::UnarchiveSandbox { sandbox_id, placement, .. } => {
                 if let Some(record) = state.sandboxes.get(sandbox_id) {
                     placement.generation = record.placement.generation.next();
@@ -316,7 +322,8 @@ impl Step {
                     sandbox.node_id = record.placement.node_id;
                 }
             }
-            RegionCommand::ReportPhase { sandbox_id, placement, desired_version, .. } => {
+            RegionCommand::ReportPhase { sandbox_id, placement, desired_version, .. }
+            | RegionCommand::ReportSuspended { sandbox_id, placement, desired_version, .. } => {
                 if let Some(record) = state.sandboxes.get(sandbox_id) {
                     *placement = record.placement;
                     *desired_version = record.desired_version;

@@ -74,8 +74,12 @@ impl MemoryImages for EmbeddedRuntime {
 
     async fn memory(&self, incarnation: Incarnation) -> Result<Option<LayerTar>, RuntimeError> {
         let (context, sandbox) = (self.shared.context.clone(), self.sandbox(incarnation).await?);
-        blocking(move || saved_memory::read(&context, &sandbox).map_err(host("read a sandbox's memory")))
-            .await
+        let reading = sandbox.run_operation("a read", |sandbox, guard| async move {
+            let _guard = guard;
+            blocking(move || saved_memory::read(&context, &sandbox).map_err(host("read a sandbox's memory")))
+                .await
+        });
+        reading.await
     }
 
     async fn copy_memory(&self, incarnation: Incarnation) -> Result<Option<LayerTar>, RuntimeError> {
