@@ -3,6 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use crate::idle::pause_after_seconds;
+
 pub const ON_NODE_LOSS: &str = "atoll/on-node-loss";
 pub const ON_PARTITION: &str = "atoll/on-partition";
 pub const CHECKPOINT_INTERVAL: &str = "atoll/checkpoint-interval";
@@ -114,8 +116,10 @@ pub fn history_length(labels: &BTreeMap<String, String>) -> Result<usize, String
 /// Returns whether an incoming request starts the sandbox if it is stopped, paused or archived. The error is
 /// a user-facing message.
 pub fn wakes_on_request(labels: &BTreeMap<String, String>) -> Result<bool, String> {
+    let pauses_when_idle = pause_after_seconds(labels)?.is_some();
     match labels.get(WAKE_ON_REQUEST).map(String::as_str) {
-        None | Some("false") => Ok(false),
+        None => Ok(pauses_when_idle),
+        Some("false") => Ok(false),
         Some("true") => Ok(true),
         Some(other) => Err(format!("{WAKE_ON_REQUEST} must be `true` or `false`, not {other:?}")),
     }

@@ -14,6 +14,7 @@ pub mod durability;
 pub mod e2b;
 pub mod egress;
 pub mod file_link;
+pub mod idle;
 pub mod ids;
 pub mod incidents;
 pub mod isolation;

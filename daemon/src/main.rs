@@ -29,6 +29,7 @@ mod state_dir;
 mod sys;
 mod utf8;
 mod web_terminal;
+mod work;
 
 use std::process::ExitCode;
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use atoll_api::idle::AwakeReason;
 use atoll_api::ids::{OrganizationId, SandboxId};
 use atoll_api::isolation::Isolation;
 use atoll_api::termination::ErrorCause;
@@ -123,6 +124,9 @@ pub struct Sandbox {
     pub created_at: Timestamp,
     pub updated_at: Timestamp,
     pub last_activity_at: Timestamp,
+    /// The kind of the last activity, while a sandbox with the label `atoll/pause-after-idle` runs. An Atoll extension.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub awake_reason: Option<AwakeReason>,
     pub sandbox_class: String,
     /// The isolation level at which the sandbox runs. An Atoll extension.
     pub isolation: Isolation,

@@ -9,12 +9,13 @@ use crate::durability::{
     CHECKPOINT_HISTORY, CHECKPOINT_INTERVAL, COPIES, ON_NODE_LOSS, ON_PARTITION, SAVE_BEFORE_REPLY,
     WAKE_ON_REQUEST,
 };
+use crate::idle::PAUSE_AFTER_IDLE;
 use crate::isolation::{DOCKER, ISOLATION, Isolation};
 
 const NAMESPACE: &str = "atoll";
 /// A sandbox that lacks one of these labels runs with weaker isolation.
 const SECURITY_LABELS: [&str; 2] = [ISOLATION, DOCKER];
-const OTHER_LABELS: [&str; 10] = [
+const OTHER_LABELS: [&str; 11] = [
     ARCHITECTURE,
     CHECKPOINT_HISTORY,
     CHECKPOINT_INTERVAL,
@@ -22,6 +23,7 @@ const OTHER_LABELS: [&str; 10] = [
     HTTPS_PORTS,
     ON_NODE_LOSS,
     ON_PARTITION,
+    PAUSE_AFTER_IDLE,
     REQUEST_HOST,
     SAVE_BEFORE_REPLY,
     WAKE_ON_REQUEST,

@@ -127,9 +127,14 @@ impl DevCluster {
     }
 
     /// Starts a single-region cluster whose nodes each have capacity for `sandboxes_max` sandboxes.
-    pub fn start_small(atoll: &Path, nodes: usize, sandboxes_max: u32) -> Result<DevCluster> {
+    pub fn start_small(
+        atoll: &Path,
+        runtime: Runtime,
+        nodes: usize,
+        sandboxes_max: u32,
+    ) -> Result<DevCluster> {
         let small = ["--sandboxes-max".to_owned(), sandboxes_max.to_string()];
-        DevCluster::start_in(temp_dir()?, Vec::new(), atoll, Runtime::Embedded, nodes, "eu", &[], &small)
+        DevCluster::start_in(temp_dir()?, Vec::new(), atoll, runtime, nodes, "eu", &[], &small)
     }
 
     /// Starts a single-region cluster whose nodes do not share a layer directory.

@@ -73,6 +73,8 @@ impl Routers {
         let renewal = Router::new().route(SECRET_PATH, post(set_secret)).with_state(secret);
         let owner = Router::new().route(IDENTITY_PATH, post(set_identity)).with_state(toolbox.clone());
         let owner = owner.merge(renewal).route(INCIDENTS_PATH, get(super::info::incidents));
+        let owner =
+            owner.route(atoll_api::idle::WORK_PATH, get(crate::work::show).with_state(Arc::default()));
         Routers { toolbox, owner }
     }
 

@@ -28,6 +28,7 @@ mod unresponsive;
 pub mod uploads;
 mod volume_saves;
 mod waiters;
+mod work;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -63,6 +64,8 @@ use crate::ticker::ticker;
 /// Interval between idle checks. With the 5 s termination grace period, a stop completes within 10 s of being
 /// due.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(3);
+/// How long connections wait for the runner to begin an idle sandbox's pause or stop.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
 const MAX_PROPOSALS_IN_FLIGHT: usize = 64;
 /// Maximum number of concurrent report proposals. Further reports wait in the runner's bounded channel.
@@ -141,13 +144,14 @@ impl Owner {
     /// Pauses, stops, archives or deletes sandboxes whose idle timeout has expired.
     pub fn enforce_idle_timeouts(self: Arc<Self>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let started_at_ms = now_ms();
+            let (started_at_ms, mut host_samples) = (now_ms(), work::HostSamples::new());
             let mut tick = ticker(IDLE_CHECK_INTERVAL);
             loop {
                 tokio::select! {
                     _ = cancel.cancelled() => return,
                     _ = tick.tick() => {}
                 }
+                host_samples = self.record_work(&host_samples).await;
                 // Earlier activity is unknown, so the idle timers of running sandboxes start at this time.
                 let known_since_ms = self.activity.known_since_ms();
                 let clock = self.peers.timer_clock();
@@ -194,32 +198,41 @@ impl Owner {
                     });
                     idle
                 });
-                let (owner, region) = (&self, &self.region);
-                let propose = |(sandbox_id, desired): (SandboxId, Desired)| async move {
-                    let Some(desired) = owner.confirm_idle(sandbox_id, desired, checked_at_ms).await else {
-                        return;
-                    };
-                    info!(%sandbox_id, ?desired, "lifecycle timer expired");
-                    let is_lost = |record: &SandboxRecord| record.phase == Phase::Lost;
-                    let is_lost = region.read(|state| state.sandboxes.get(&sandbox_id).is_some_and(is_lost));
-                    let transition = match desired {
-                        Desired::Archived if is_lost => {
-                            RegionCommand::ArchiveLost { sandbox_id, now_ms: now_ms() }
-                        }
-                        Desired::Stopped | Desired::Deleted => {
-                            terminate(sandbox_id, desired, TerminationReason::Idle, None)
-                        }
-                        _ => {
-                            RegionCommand::SetDesired { sandbox_id, desired, now_ms: now_ms(), reason: None }
-                        }
-                    };
-                    if let Err(error) = region.propose_promptly(transition).await {
-                        warn!(%sandbox_id, %error, "proposal failed; will retry");
-                    }
-                };
-                futures_util::stream::iter(idle).for_each_concurrent(MAX_PROPOSALS_IN_FLIGHT, propose).await;
+                let expire = |(sandbox_id, desired)| self.expire_idle(sandbox_id, desired, checked_at_ms);
+                futures_util::stream::iter(idle).for_each_concurrent(MAX_PROPOSALS_IN_FLIGHT, expire).await;
             }
         })
+    }
+
+    /// Proposes `desired` for a sandbox that appeared idle at `idle_at_ms`, unless it is in use.
+    async fn expire_idle(&self, sandbox_id: SandboxId, mut desired: Desired, idle_at_ms: u64) {
+        let found = self
+            .region
+            .read(|state| state.sandboxes.get(&sandbox_id).map(|it| (it.phase.clone(), it.placement)));
+        let Some((phase, Placement { generation, .. })) = found else { return };
+        let (incarnation, mut closing) = (Incarnation { sandbox_id, generation }, None);
+        if phase == Phase::Running {
+            let Some(confirmed) = self.confirm_idle(incarnation, desired).await else { return };
+            let Some(guard) = self.activity.close_if_idle(sandbox_id, idle_at_ms) else { return };
+            (desired, closing) = (confirmed, Some(guard));
+        }
+        info!(%sandbox_id, ?desired, "lifecycle timer expired");
+        let transition = match desired {
+            Desired::Archived if phase == Phase::Lost => {
+                RegionCommand::ArchiveLost { sandbox_id, now_ms: now_ms() }
+            }
+            Desired::Stopped | Desired::Deleted => {
+                terminate(sandbox_id, desired, TerminationReason::Idle, None)
+            }
+            _ => RegionCommand::SetDesired { sandbox_id, desired, now_ms: now_ms(), reason: None },
+        };
+        match self.region.propose_promptly(transition).await {
+            Ok(RegionOutcome::Applied) if closing.is_some() => {
+                let _ = tokio::time::timeout(CLOSE_TIMEOUT, self.runner.wait_until_closed(incarnation)).await;
+            }
+            Ok(_) => {}
+            Err(error) => warn!(%sandbox_id, %error, "proposal failed; will retry"),
+        }
     }
 
     /// Proposes the runner's reports. If a proposal fails, the runner repeats the report on its next tick.

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use atoll_api::access::Caller;
+use atoll_api::idle::pause_after_seconds;
 use atoll_api::ids::{RegionName, SandboxId};
-use atoll_api::sandbox::Desired;
+use atoll_api::sandbox::{Desired, Phase};
 use atoll_cluster::context::NodeContext;
 use atoll_cluster::routing::activity::Activity;
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
@@ -135,6 +136,9 @@ impl Records {
             region: self.region.clone(),
             record: record.clone(),
             last_activity_at_ms: self.last_use()(sandbox_id, record),
+            awake_reason: (record.phase == Phase::Running
+                && matches!(pause_after_seconds(&record.labels), Ok(Some(_))))
+            .then(|| self.activity.reason(sandbox_id)),
             build: None,
             pending_uploads: None,
             is_failing_over: state.is_failing_over(record),

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_api::architecture::Architecture;
 use atoll_api::buckets::{BucketMount, Endpoint};
+use atoll_api::idle::AwakeReason;
 use atoll_api::ids::{
     ImageRef, NodeId, OrganizationId, RegionName, SandboxId, SnapshotId, UserId, WarmPoolId,
 };
@@ -314,6 +315,9 @@ pub struct SandboxView {
     pub region: RegionName,
     pub record: SandboxRecord,
     pub last_activity_at_ms: u64,
+    /// Set while a sandbox with the label `atoll/pause-after-idle` runs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub awake_reason: Option<AwakeReason>,
     /// Set if the sandbox was created from a Dockerfile.
     #[serde(default)]
     pub build: Option<BuildView>,

@@ -162,6 +162,7 @@ fn published_view(
         region: home.clone(),
         record: record.clone(),
         last_activity_at_ms: record.updated_at_ms,
+        awake_reason: None,
         build: build_of(catalogue, record),
         pending_uploads: None,
         is_failing_over: state.is_failing_over(record),

@@ -60,6 +60,7 @@ fn main() -> ExitCode {
         internet::tests(Suite::Default, network::allow_list::TESTS),
         internet::tests(Suite::Slow, network::egress::TESTS),
         internet::tests(Suite::Default, network::egress::GVISOR_TESTS),
+        internet::tests(Suite::Default, storage::durability::workspaces::TESTS),
         internet::tests(Suite::DockerInside, sandboxes::docker_inside::TESTS),
         images::lazy_images::tests(),
         images::toolchains::tests(),

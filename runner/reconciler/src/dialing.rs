@@ -139,6 +139,13 @@ impl DialTargets {
         }
     }
 
+    pub(crate) async fn wait_until_closed(&self, incarnation: Incarnation) {
+        let mut changes = self.changes.subscribe();
+        let is_open = |entry: &DialTarget| entry.incarnation == incarnation && entry.open.is_some();
+        let accepts = || self.targets.read().get(&incarnation.sandbox_id).is_some_and(is_open);
+        while accepts() && changes.changed().await.is_ok() {}
+    }
+
     /// Applies reachability changes from the core. If `abort` is set, connections to sandboxes that are no
     /// longer serving are aborted, so that clients reconnect: those sandboxes will not respond and may soon
     /// fail over.

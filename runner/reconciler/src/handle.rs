@@ -11,8 +11,8 @@ use atoll_api::egress::{EgressEvent, EgressLog};
 use atoll_api::ids::{Generation, ImageRef, SandboxId};
 use atoll_images::ImageSource;
 use atoll_runtime::{
-    ByteStream, CommittedImage, Finding, Flush, Incarnation, Outgoing, PendingUploads, Runtime, RuntimeError,
-    SuspendCause, SyncCount, Unsupported, UploadScope, blocking,
+    ByteStream, CommittedImage, DaemonSample, Finding, Flush, Incarnation, Outgoing, PendingUploads, Runtime,
+    RuntimeError, SuspendCause, SyncCount, Unsupported, UploadScope, blocking,
 };
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -493,6 +493,11 @@ impl RunnerHandle {
         self.dial_targets.dial_owner(incarnation).await
     }
 
+    /// See [`Runtime::sample_daemon`].
+    pub async fn sample_daemon(&self, incarnation: Incarnation) -> Result<DaemonSample, RuntimeError> {
+        self.runtime.sample_daemon(incarnation).await
+    }
+
     /// Returns the sandboxes whose daemon has stopped responding. Only a request can reveal that, because idle
     /// sandboxes are not probed.
     pub fn unresponsive(&self) -> BTreeSet<Incarnation> {
@@ -552,6 +557,11 @@ impl RunnerHandle {
         desired_version: u64,
     ) -> Result<(), ReadyError> {
         self.dial_targets.wait_until_ready(Incarnation { sandbox_id, generation }, desired_version).await
+    }
+
+    /// Waits until the sandbox accepts no new connections. The caller sets the deadline.
+    pub async fn wait_until_closed(&self, incarnation: Incarnation) {
+        self.dial_targets.wait_until_closed(incarnation).await
     }
 
     /// Waits until the initial scan has finished or the runner has stopped.

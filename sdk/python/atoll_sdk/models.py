@@ -79,6 +79,10 @@ class Sandbox(Model):
     """Minutes. 0 disables auto-pause."""
     auto_stop_interval: int
     """Minutes. 0 disables auto-stop."""
+    awake_reason: Literal["request", "command", "cpu", "network", "hold"] | str | None = None
+    """The kind of the last activity, while a sandbox with the label `atoll/pause-after-idle` runs. An
+    Atoll extension.
+    """
     backup_bytes: int | None = None
     """The size of the changes in the restore point."""
     backup_copies: int | None = None

@@ -52,6 +52,11 @@ export interface Sandbox {
   autoPauseInterval: number
   /** Minutes. 0 disables auto-stop. */
   autoStopInterval: number
+  /**
+   * The kind of the last activity, while a sandbox with the label `atoll/pause-after-idle` runs. An Atoll
+   * extension.
+   */
+  awakeReason?: "request" | "command" | "cpu" | "network" | "hold" | null
   /** The size of the changes in the restore point. */
   backupBytes?: number | null
   /** How many nodes hold the last backup. */

@@ -122,6 +122,7 @@ impl From<Sandbox> for SandboxListItem {
             runner_id,
             queue_timeout,
             queue_timed_out_at: _,
+            awake_reason: _,
             toolbox_proxy_url,
         } = sandbox;
         SandboxListItem {

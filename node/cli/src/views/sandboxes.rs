@@ -48,6 +48,7 @@ pub fn info(sandbox: &Sandbox, node: Option<String>) {
         ("Auto-stop", auto_stop),
         ("Created", Cell::time(sandbox.created_at)),
         ("Last activity", Cell::time(sandbox.last_activity_at)),
+        ("Kept awake by", Cell::new(sandbox.awake_reason.as_deref().unwrap_or_default())),
         ("Restore point", Cell::time(sandbox.backup_created_at)),
         ("Save error", Cell::error(sandbox.backup_error_reason.as_deref().unwrap_or_default())),
     ])

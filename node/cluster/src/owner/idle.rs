@@ -1,11 +1,13 @@
 //! The lifecycle policy for idle sandboxes.
 //!
 //! - A running sandbox is paused or stopped, whichever interval is shorter. A deletion policy replaces the stop.
+//!   The label `atoll/pause-after-idle` is a second interval for the pause.
 //! - A stopped sandbox is archived or deleted after the respective interval.
 //! - An archived sandbox is deleted after its auto-delete interval.
 //! - A paused sandbox stays paused.
 //! - A failed volume is restarted.
 
+use atoll_api::idle::pause_after_seconds;
 use atoll_api::sandbox::{Desired, Phase};
 use atoll_api::termination::FailureCause;
 use atoll_consensus::clock::TimerClock;
@@ -24,8 +26,8 @@ pub fn idle_target(record: &SandboxRecord, used_at_ms: Option<u64>, clock: &Time
     let idle_for = |minutes: u64| clock.has_elapsed(used_at_ms, minutes * MINUTE_MS);
     match (&record.phase, record.desired) {
         (Phase::Running, Desired::Running) => {
-            let due = |minutes: u32| (minutes > 0 && idle_for(u64::from(minutes))).then_some(minutes);
-            match (due(record.intervals.auto_pause_minutes), due(record.intervals.auto_stop_minutes)) {
+            let due = |timeout_ms: Option<u64>| timeout_ms.filter(|ms| clock.has_elapsed(used_at_ms, *ms));
+            match (due(pause_timeout_ms(record)), due(interval_ms(record.intervals.auto_stop_minutes))) {
                 (Some(pause), Some(stop)) if stop < pause => Some(Desired::Stopped),
                 (Some(_), _) => Some(Desired::Paused),
                 (None, Some(_)) if record.deletes_when_idle() => Some(Desired::Deleted),
@@ -51,6 +53,25 @@ pub fn idle_target(record: &SandboxRecord, used_at_ms: Option<u64>, clock: &Time
         }
         _ => None,
     }
+}
+
+/// Returns the timeout of the policy under which a sandbox's own work counts as activity.
+pub fn pause_after_ms(record: &SandboxRecord) -> Option<u64> {
+    let seconds = pause_after_seconds(&record.labels).ok()?.filter(|_| record.is_user_sandbox())?;
+    Some(u64::from(seconds) * 1_000)
+}
+
+/// Returns for how long a running sandbox may be idle.
+pub fn running_timeout_ms(record: &SandboxRecord) -> Option<u64> {
+    pause_timeout_ms(record).into_iter().chain(interval_ms(record.intervals.auto_stop_minutes)).min()
+}
+
+fn pause_timeout_ms(record: &SandboxRecord) -> Option<u64> {
+    interval_ms(record.intervals.auto_pause_minutes).into_iter().chain(pause_after_ms(record)).min()
+}
+
+fn interval_ms(minutes: u32) -> Option<u64> {
+    (minutes > 0).then(|| u64::from(minutes) * MINUTE_MS)
 }
 
 /// Whether a lost sandbox's restore point was taken, or [confirmed](super::restore_point_confirmation), after it
@@ -257,6 +278,16 @@ mod tests {
     fn starting_sandbox_is_never_idle() {
         assert_eq!(idle_target(&record(Phase::Starting, Desired::Running, 1, 1), None, u64::MAX), None);
         assert_eq!(idle_target(&record(Phase::Stopped, Desired::Running, 1, 1), None, u64::MAX), None);
+    }
+
+    #[test]
+    fn the_label_pauses_after_seconds() {
+        let mut sandbox = record(Phase::Running, Desired::Running, 15, -1);
+        sandbox.labels.insert(atoll_api::idle::PAUSE_AFTER_IDLE.into(), "10".into());
+
+        let targets = [9_999, 10_000, u64::MAX].map(|now_ms| idle_target(&sandbox, None, now_ms));
+
+        assert_eq!(targets, [None, Some(Desired::Paused), Some(Desired::Paused)]);
     }
 
     #[test]

@@ -5,11 +5,13 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use atoll_api::idle::AwakeReason;
 use atoll_api::ids::SandboxId;
 use atoll_common::clock::now_ms;
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, oneshot};
+use tokio_util::sync::CancellationToken;
 
 /// When this many sandboxes are tracked, the older half is evicted.
 const MAX_TRACKED: usize = 100_000;
@@ -24,6 +26,9 @@ const REPORT_AGE_MAX_MS: u64 = 10_000;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ActivityReport {
     pub used_at_ms: Vec<(SandboxId, u64)>,
+    /// The entries whose activity was not a request.
+    #[serde(default, skip_serializing_if = "HashMap::is_empty")]
+    reasons: HashMap<SandboxId, AwakeReason>,
 }
 
 impl ActivityReport {
@@ -54,7 +59,25 @@ struct Inner {
     last_ms: HashMap<SandboxId, u64>,
     /// Activity that has not been broadcast yet.
     unsent: HashMap<SandboxId, u64>,
+    /// The sandboxes whose latest activity was not a request.
+    reasons: HashMap<SandboxId, AwakeReason>,
+    /// See [`Activity::close_if_idle`].
+    closing: HashMap<SandboxId, CancellationToken>,
     waiters: Waiters,
+}
+
+/// New connections to a sandbox wait until this is dropped.
+pub struct Closing<'a> {
+    activity: &'a Activity,
+    sandbox_id: SandboxId,
+}
+
+impl Drop for Closing<'_> {
+    fn drop(&mut self) {
+        if let Some(done) = self.activity.inner.lock().closing.remove(&self.sandbox_id) {
+            done.cancel();
+        }
+    }
 }
 
 /// Callers waiting for the next broadcast to complete. Dropping this wakes them.
@@ -70,7 +93,13 @@ impl Default for Activity {
 }
 
 impl Inner {
-    fn record(&mut self, sandbox_id: SandboxId, at_ms: u64) {
+    fn record(&mut self, sandbox_id: SandboxId, at_ms: u64, reason: Option<AwakeReason>) {
+        if self.last_ms.get(&sandbox_id) <= Some(&at_ms) {
+            match reason {
+                Some(reason) => self.reasons.insert(sandbox_id, reason),
+                None => self.reasons.remove(&sandbox_id),
+            };
+        }
         let evicted_until_ms = insert_bounded(&mut self.last_ms, sandbox_id, at_ms);
         self.since_ms = self.since_ms.max(evicted_until_ms);
     }
@@ -78,27 +107,52 @@ impl Inner {
 
 impl Activity {
     pub fn touch(&self, sandbox_id: SandboxId) {
-        self.touch_at(sandbox_id, now_ms());
+        drop(self.record_local(sandbox_id, now_ms(), None));
     }
 
-    /// Records activity at a past time.
-    pub fn touch_at(&self, sandbox_id: SandboxId, at_ms: u64) {
-        drop(self.record_local(sandbox_id, at_ms));
+    /// Records activity that the sandbox's daemon has reported.
+    pub fn touch_at(&self, sandbox_id: SandboxId, at_ms: u64, reason: AwakeReason) {
+        drop(self.record_local(sandbox_id, at_ms, Some(reason)));
+    }
+
+    /// Records a new connection. Returns `false` if the sandbox is about to pause or stop, once that has begun or has
+    /// failed. The connection must then be made again.
+    pub async fn admit(&self, sandbox_id: SandboxId) -> bool {
+        let closing = self.record_local(sandbox_id, now_ms(), None).closing.get(&sandbox_id).cloned();
+        let Some(closing) = closing else { return true };
+        closing.cancelled().await;
+        false
+    }
+
+    /// Delays new connections to a sandbox, so that its pause or stop does not cut them. Returns `None` if it has been
+    /// used since `since_ms`.
+    pub fn close_if_idle(&self, sandbox_id: SandboxId, since_ms: u64) -> Option<Closing<'_>> {
+        let mut inner = self.inner.lock();
+        if inner.last_ms.get(&sandbox_id) >= Some(&since_ms) {
+            return None;
+        }
+        inner.closing.entry(sandbox_id).or_default();
+        Some(Closing { activity: self, sandbox_id })
     }
 
     /// Records activity and waits until the region's other nodes have it, because the client may query any of
     /// them next.
     pub async fn touch_and_broadcast(&self, sandbox_id: SandboxId) {
         let (sender, receiver) = oneshot::channel();
-        self.record_local(sandbox_id, now_ms()).waiters.push(sender);
+        self.record_local(sandbox_id, now_ms(), None).waiters.push(sender);
         self.urgent.notify_one();
         // The broadcast continues after a timeout.
         let _ = tokio::time::timeout(BROADCAST_TIMEOUT, receiver).await;
     }
 
-    fn record_local(&self, sandbox_id: SandboxId, at_ms: u64) -> MutexGuard<'_, Inner> {
+    fn record_local(
+        &self,
+        sandbox_id: SandboxId,
+        at_ms: u64,
+        reason: Option<AwakeReason>,
+    ) -> MutexGuard<'_, Inner> {
         let mut inner = self.inner.lock();
-        inner.record(sandbox_id, at_ms);
+        inner.record(sandbox_id, at_ms, reason);
         insert_bounded(&mut inner.unsent, sandbox_id, at_ms);
         inner
     }
@@ -117,13 +171,9 @@ impl Activity {
     /// Takes the next batch of unsent activity, if any.
     pub fn take_report(&self) -> Option<ActivityReport> {
         let mut inner = self.inner.lock();
-        if inner.unsent.len() <= MAX_REPORT_ENTRIES {
-            let used_at_ms: Vec<_> = std::mem::take(&mut inner.unsent).into_iter().collect();
-            return (!used_at_ms.is_empty()).then_some(ActivityReport { used_at_ms });
-        }
-        let batch: Vec<SandboxId> = inner.unsent.keys().copied().take(MAX_REPORT_ENTRIES).collect();
-        let used_at_ms = batch.into_iter().filter_map(|id| inner.unsent.remove_entry(&id)).collect();
-        Some(ActivityReport { used_at_ms })
+        let used_at_ms: Vec<_> = inner.unsent.extract_if(|_, _| true).take(MAX_REPORT_ENTRIES).collect();
+        let reasons = used_at_ms.iter().filter_map(|(id, _)| Some((*id, *inner.reasons.get(id)?))).collect();
+        (!used_at_ms.is_empty()).then_some(ActivityReport { used_at_ms, reasons })
     }
 
     /// Merges a peer's report. Timestamps that clock skew has moved are clamped to the recent past.
@@ -131,7 +181,8 @@ impl Activity {
         let now_ms = now_ms();
         let mut inner = self.inner.lock();
         for (sandbox_id, at_ms) in report.used_at_ms {
-            inner.record(sandbox_id, at_ms.clamp(now_ms.saturating_sub(REPORT_AGE_MAX_MS), now_ms));
+            let at_ms = at_ms.clamp(now_ms.saturating_sub(REPORT_AGE_MAX_MS), now_ms);
+            inner.record(sandbox_id, at_ms, report.reasons.get(&sandbox_id).copied());
         }
     }
 
@@ -146,7 +197,7 @@ impl Activity {
         let (now_ms, mut inner) = (now_ms(), self.inner.lock());
         inner.since_ms = snapshots.iter().map(|snapshot| snapshot.since_ms).fold(inner.since_ms, u64::min);
         for (sandbox_id, at_ms) in snapshots.into_iter().flat_map(|snapshot| snapshot.used_at_ms) {
-            inner.record(sandbox_id, at_ms.min(now_ms));
+            inner.record(sandbox_id, at_ms.min(now_ms), None);
         }
     }
 
@@ -157,6 +208,7 @@ impl Activity {
         let mut inner = self.inner.lock();
         for sandbox_id in deleted {
             inner.last_ms.remove(&sandbox_id);
+            inner.reasons.remove(&sandbox_id);
         }
     }
 
@@ -164,6 +216,11 @@ impl Activity {
     /// then.
     pub fn known_since_ms(&self) -> u64 {
         self.inner.lock().since_ms
+    }
+
+    /// Returns the kind of the sandbox's latest activity.
+    pub fn reason(&self, sandbox_id: SandboxId) -> AwakeReason {
+        self.inner.lock().reasons.get(&sandbox_id).copied().unwrap_or(AwakeReason::Request)
     }
 
     pub fn last_ms(&self, sandbox_id: SandboxId) -> Option<u64> {
@@ -215,7 +272,10 @@ mod tests {
 
     #[test]
     fn a_report_of_only_excluded_sandboxes_is_dropped() {
-        let report = ActivityReport { used_at_ms: vec![(sandbox(1), 7), (sandbox(2), 8)] };
+        let report = ActivityReport {
+            used_at_ms: vec![(sandbox(1), 7), (sandbox(2), 8)],
+            ..ActivityReport::default()
+        };
 
         let remainder = report.without(|it| it == sandbox(1)).unwrap();
 
@@ -251,11 +311,15 @@ mod tests {
     #[test]
     fn timestamps_are_clamped_and_monotonic() {
         let activity = Activity::default();
-        activity.merge_report(ActivityReport { used_at_ms: vec![(sandbox(1), u64::MAX)] });
+        activity.merge_report(ActivityReport {
+            used_at_ms: vec![(sandbox(1), u64::MAX)],
+            ..ActivityReport::default()
+        });
         let last_ms = activity.last_ms(sandbox(1)).unwrap();
         assert!(last_ms <= now_ms());
 
-        activity.merge_report(ActivityReport { used_at_ms: vec![(sandbox(1), 5)] });
+        activity
+            .merge_report(ActivityReport { used_at_ms: vec![(sandbox(1), 5)], ..ActivityReport::default() });
 
         assert_eq!(activity.last_ms(sandbox(1)), Some(last_ms));
     }
@@ -264,7 +328,10 @@ mod tests {
     fn activity_from_a_peer_whose_clock_is_behind_counts_as_recent() {
         let (activity, before_ms) = (Activity::default(), now_ms());
 
-        activity.merge_report(ActivityReport { used_at_ms: vec![(sandbox(1), before_ms - 3_600_000)] });
+        activity.merge_report(ActivityReport {
+            used_at_ms: vec![(sandbox(1), before_ms - 3_600_000)],
+            ..ActivityReport::default()
+        });
 
         assert!(activity.last_ms(sandbox(1)) >= Some(before_ms - REPORT_AGE_MAX_MS));
     }
@@ -282,6 +349,31 @@ mod tests {
         drop(waiters);
 
         touched.await;
+    }
+
+    #[test]
+    fn peers_learn_the_reason_for_the_latest_activity() {
+        let (owner, peer) = (Activity::default(), Activity::default());
+        owner.touch_at(sandbox(1), now_ms(), AwakeReason::Cpu);
+        peer.merge_report(owner.take_report().unwrap());
+        assert_eq!(peer.reason(sandbox(1)), AwakeReason::Cpu);
+
+        owner.touch(sandbox(1));
+        peer.merge_report(owner.take_report().unwrap());
+        assert_eq!(peer.reason(sandbox(1)), AwakeReason::Request);
+    }
+
+    #[tokio::test]
+    async fn a_connection_either_prevents_a_pause_or_waits_for_it() {
+        let (activity, since_ms) = (Activity::default(), now_ms());
+        assert!(activity.admit(sandbox(1)).await);
+        assert!(activity.close_if_idle(sandbox(1), since_ms).is_none());
+
+        let closing = activity.close_if_idle(sandbox(2), since_ms).unwrap();
+        let mut admitted = std::pin::pin!(activity.admit(sandbox(2)));
+        assert!(admitted.as_mut().now_or_never().is_none());
+        drop(closing);
+        assert!(!admitted.await);
     }
 
     #[test]

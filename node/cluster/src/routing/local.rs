@@ -56,7 +56,10 @@ impl LocalSandboxes {
         if idle_timer == IdleTimer::Ignore {
             return Ok(stream);
         }
-        self.activity.touch(sandbox_id);
+        if !self.activity.admit(sandbox_id).await {
+            drop(stream);
+            return Box::pin(self.dial(sandbox_id, generation, target, idle_timer)).await;
+        }
         let activity = self.activity.clone();
         Ok(Box::new(TrackedStream { stream, sandbox_id, activity, touched_at: Instant::now() }))
     }

@@ -89,7 +89,16 @@ pub(crate) fn sandbox_for(
 ) -> Sandbox {
     redact(&mut view.record.spec, caller);
     let (state, desired_state) = compat.sandbox(state_of(&view), view.record.desired.into());
-    let SandboxView { sandbox_id, region, record, last_activity_at_ms, build, is_failing_over, .. } = view;
+    let SandboxView {
+        sandbox_id,
+        region,
+        record,
+        last_activity_at_ms,
+        awake_reason,
+        build,
+        is_failing_over,
+        ..
+    } = view;
     let (backup_state, last_backup) = backup(&record);
     let backup_created_at = last_backup.map(|last| Timestamp(last.taken_at_ms));
     let backup_copies = last_backup.map(|last| u32::try_from(last.holders.len()).unwrap_or(u32::MAX));
@@ -163,6 +172,7 @@ pub(crate) fn sandbox_for(
         created_at: Timestamp(record.created_at_ms),
         updated_at: Timestamp(record.updated_at_ms),
         last_activity_at: Timestamp(last_activity_at_ms.max(record.created_at_ms)),
+        awake_reason,
         sandbox_class: record.spec.isolation.class().to_owned(),
         isolation,
         runner_id: record.waiting.is_none().then(|| record.placement.node_id.to_string()),

@@ -38,6 +38,7 @@ pub fn view() -> SandboxView {
         sandbox_id: sandbox_id(),
         region: "eu".parse().unwrap(),
         last_activity_at_ms: NOW_MS + 2,
+        awake_reason: None,
         pending_uploads: None,
         is_failing_over: false,
         volumes_without_locks: Vec::new(),

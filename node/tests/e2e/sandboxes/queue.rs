@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use atoll_testkit::dev::DevCluster;
+use atoll_testkit::dev::{DevCluster, Runtime};
 use atoll_testkit::{Suite, fixture};
 use libtest_mimic::Trial;
 use reqwest::Method;
@@ -36,8 +36,10 @@ pub fn tests() -> Vec<Trial> {
         Suite::Default.test("queue::queued_creates_are_placed_in_order_or_time_out", || {
             catch_panic(|| {
                 let atoll = Path::new(env!("CARGO_BIN_EXE_atoll"));
-                let world =
-                    World::new(DevCluster::start_small(atoll, EU.len(), 1).expect("the cluster starts"));
+                let world = World::new(
+                    DevCluster::start_small(atoll, Runtime::Embedded, EU.len(), 1)
+                        .expect("the cluster starts"),
+                );
                 let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| queueing(&world)));
                 if let Err(panic) = result {
                     eprintln!("{}", world.cluster.logs());
@@ -67,7 +69,8 @@ fn assert_queued(sandbox: &Value, minutes: u32) -> String {
 /// Builds have their own slots, so the image is ready while the create is still queued.
 fn queued_create_is_built() {
     let atoll = Path::new(env!("CARGO_BIN_EXE_atoll"));
-    let world = &World::new(DevCluster::start_small(atoll, 1, 1).expect("the cluster starts"));
+    let world =
+        &World::new(DevCluster::start_small(atoll, Runtime::Embedded, 1, 1).expect("the cluster starts"));
     let running = world.create(0);
     let dockerfile = format!("FROM {}\nRUN true", world.cluster.ready.default_snapshot);
     let request = json!({ "queueTimeout": 5, "buildInfo": { "dockerfileContent": dockerfile } });

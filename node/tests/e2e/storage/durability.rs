@@ -8,6 +8,7 @@ mod pulled;
 mod rollbacks;
 mod scenarios;
 mod unsaved;
+pub mod workspaces;
 
 use atoll_testkit::Suite;
 use libtest_mimic::Trial;
@@ -41,6 +42,11 @@ pub fn tests() -> Vec<Trial> {
             Suite::Faults,
             "replies_pass_with_a_true_status_while_the_replica_is_unavailable",
             unsaved::unavailable_replica,
+        ),
+        test(
+            Suite::Default,
+            "a_paused_sandbox_resumes_anywhere_with_its_processes",
+            workspaces::resume_anywhere,
         ),
         test(Suite::Default, "random_operations_match_the_model", || model::run(Setup::Gvisor, 1, 34)),
         test(Suite::Faults, "a_thousand_operations_on_gvisor_match_the_model", || {

@@ -42,6 +42,7 @@ pub struct Sandbox {
     pub auto_stop_interval: u64,
     pub created_at: Option<Timestamp>,
     pub last_activity_at: Option<Timestamp>,
+    pub awake_reason: Option<String>,
     pub backup_state: Option<String>,
     pub backup_created_at: Option<Timestamp>,
     pub backup_copies: Option<u32>,

@@ -27,6 +27,7 @@ export function Overview({ sandbox }: { sandbox: Sandbox }): ReactNode {
     ['User', sandbox.user],
     ['Created', <RelativeTime key="made" timestamp={sandbox.createdAt} />],
     ['Last used', <RelativeTime key="used" timestamp={sandbox.lastActivityAt} />],
+    ...(sandbox.awakeReason ? ([['Kept awake by', sandbox.awakeReason]] as [string, ReactNode][]) : []),
     ['Total usage', <TotalUsage key="use" sandbox={sandbox} />],
     ['Restore point', <RelativeTime key="copied" timestamp={sandbox.backupCreatedAt} />],
     ...(sandbox.lastTermination

@@ -49,6 +49,10 @@ impl Cluster {
         Cluster::new(DevCluster::start(&binary(), Runtime::Gvisor, nodes, "eu").unwrap())
     }
 
+    pub fn start_small_on_gvisor(nodes: usize, sandboxes_max: u32) -> Cluster {
+        Cluster::new(DevCluster::start_small(&binary(), Runtime::Gvisor, nodes, sandboxes_max).unwrap())
+    }
+
     /// Starts nodes that must fetch image content from each other, as on separate machines.
     pub fn start_with_separate_layers(nodes: usize) -> Cluster {
         Cluster::new(

@@ -90,6 +90,7 @@ impl Model {
                     });
                     self.start_and_verify(index);
                 }
+                "paused" if self.has_replicated_memory(index) => self.connect(index),
                 "paused" => {
                     self.verify_lost_memory_is_reported(index);
                     self.connect(index);

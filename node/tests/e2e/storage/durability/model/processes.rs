@@ -52,10 +52,16 @@ impl Model {
         *process = Process::Alive(found);
     }
 
+    pub fn has_replicated_memory(&self, index: usize) -> bool {
+        let Sandbox { state, has_volume, .. } = &self.sandboxes[index];
+        self.setup == Setup::Gvisor && *state == "paused" && !has_volume
+    }
+
     /// Records that the sandbox's node is about to be killed.
     pub fn endanger_process(&mut self, index: usize) {
+        let keeps_memory = self.has_replicated_memory(index);
         let Sandbox { id, process, .. } = &mut self.sandboxes[index];
-        if matches!(process, Process::Alive(_)) {
+        if matches!(process, Process::Alive(_)) && !keeps_memory {
             *process =
                 Process::AtRisk { last_termination: self.cluster.sandbox(id)["lastTermination"].take() };
         }

@@ -1,0 +1,110 @@
+//! Sandboxes that pause while they are idle, and resume on any node with capacity.
+
+use reqwest::Method;
+use serde_json::json;
+
+use super::cluster::{Cluster, TIMEOUT};
+use crate::harness::internet::{Internet, TestCase};
+
+pub const TESTS: &[TestCase] = &[("only_idle_sandboxes_are_paused_and_requests_wake_them", idle_policy)];
+
+/// Responds with the number of requests that this process has served.
+const COUNTER: &str = r#"
+import http.server, itertools
+numbers = itertools.count(1)
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.send_response(200); self.end_headers(); self.wfile.write(b"%d" % next(numbers))
+http.server.HTTPServer.request_queue_size = 64
+http.server.ThreadingHTTPServer(("127.0.0.1", 8000), Handler).serve_forever()
+"#;
+const CONCURRENT_REQUESTS: u32 = 20;
+
+fn spawn(cluster: &Cluster, id: &str, command: &str) {
+    cluster.exec(id, &format!("setsid {command} </dev/null >/dev/null 2>&1 &"));
+}
+
+fn start_counter(cluster: &Cluster, id: &str) {
+    spawn(cluster, id, &format!("python3 -c '{COUNTER}'"));
+    cluster.exec(id, "until bash -c ': </dev/tcp/127.0.0.1/8000'; do sleep 0.1; done 2>/dev/null");
+}
+
+/// Returns the counter's response through a preview URL.
+fn count(cluster: &Cluster, id: &str) -> u32 {
+    let host = format!("8000-{id}.{}", cluster.world.cluster.ready.preview_domain);
+    let response = cluster.world.send(cluster.request(Method::GET, "/").header("host", host));
+    response.expect(200).body.parse().unwrap()
+}
+
+pub fn resume_anywhere() {
+    let mut cluster = Cluster::start_small_on_gvisor(3, 2);
+    let on_first_node = |cluster: &Cluster, action: &str| {
+        ["n2", "n3"].iter().for_each(|node| drop(cluster.atoll(&["node", action, node])));
+    };
+    let small = json!({ "disk": 1, "public": true, "labels": { "atoll/wake-on-request": "true" } });
+    on_first_node(&cluster, "cordon");
+    let id = cluster.create(small.clone());
+    start_counter(&cluster, &id);
+    assert_eq!(count(&cluster, &id), 1);
+    cluster.act(&id, "pause");
+
+    // The paused sandbox has left both of the node's slots, and all of its memory.
+    let others = [(); 2].map(|()| cluster.create(small.clone()));
+    let refused = cluster.try_post(&format!("/api/sandbox/{id}/start"), &json!({}));
+    assert!(refused.status >= 400 && refused.body.contains("capacity"), "{}", refused.body);
+    assert_eq!(cluster.sandbox(&id)["state"], "paused");
+
+    on_first_node(&cluster, "uncordon");
+    cluster.world.eventually(TIMEOUT, || {
+        let nodes = cluster.get("/api/cluster")["nodes"].take();
+        (nodes.as_array().unwrap().iter().all(|node| node["health"] == "ready"), nodes)
+    });
+    cluster.act(&id, "start");
+    assert_eq!(count(&cluster, &id), 2);
+    let owner = cluster.owner(&id).unwrap();
+    assert_ne!(Some(&owner), cluster.owner(&others[0]).as_ref());
+
+    cluster.exec(&id, "echo kept > file");
+    cluster.act(&id, "pause");
+    cluster.kill(&owner);
+    cluster.world.eventually(TIMEOUT, || {
+        let nodes = cluster.get("/api/cluster")["nodes"].take();
+        (nodes.as_array().unwrap().iter().any(|node| node["health"] == "down"), nodes)
+    });
+    assert_eq!(cluster.sandbox(&id)["state"], "paused");
+    cluster.post(&format!("/e2b/sandboxes/{id}/connect"), json!({ "memory": true }));
+    assert_eq!((count(&cluster, &id), cluster.exec(&id, "cat file")), (3, "kept\n".to_owned()));
+    assert!(cluster.sandbox(&id)["lastTermination"].is_null());
+}
+
+fn idle_policy(_: &Internet) {
+    let cluster = Cluster::start_on_gvisor(1);
+    let [idle, computing, polling, holding] = [(); 4].map(|()| cluster.create(json!({ "public": true })));
+    start_counter(&cluster, &idle);
+    spawn(&cluster, &computing, "sh -c 'while :; do timeout 0.2 sha256sum /dev/zero; sleep 0.5; done'");
+    spawn(&cluster, &polling, "curl --rate 2/s -H x:$(printf %02000d 0) 'http://203.0.113.10/[1-9999]'");
+    cluster.exec(&holding, "touch -d '+10 minutes' /dev/shm/atoll-hold");
+    for id in [&computing, &polling, &holding, &idle] {
+        cluster.atoll(&["sandbox", "label", id, "atoll/pause-after-idle=10"]);
+    }
+
+    cluster.wait_for(&idle, "paused");
+    for (id, reason) in [(&computing, "cpu"), (&polling, "network"), (&holding, "hold")] {
+        cluster.world.eventually(TIMEOUT, || {
+            let sandbox = cluster.sandbox(id);
+            assert_eq!(sandbox["state"], "started");
+            (sandbox["awakeReason"] == reason, sandbox)
+        });
+    }
+    assert!(cluster.atoll(&["sandbox", "info", &holding]).0.contains("hold"));
+    cluster.exec(&holding, "touch -d '+2 seconds' /dev/shm/atoll-hold");
+
+    let mut counts: Vec<u32> = std::thread::scope(|scope| {
+        let requests: Vec<_> =
+            (0..CONCURRENT_REQUESTS).map(|_| scope.spawn(|| count(&cluster, &idle))).collect();
+        requests.into_iter().map(|request| request.join().unwrap()).collect()
+    });
+    counts.sort_unstable();
+    assert_eq!(counts, Vec::from_iter(1..=CONCURRENT_REQUESTS));
+    cluster.wait_for(&holding, "paused");
+}
