@@ -27,7 +27,12 @@ fn allow_list(internet: &Internet) {
         &[80, 8080],
         &[443, 8443],
     );
-    check_build(&world, json!({ "rules": [format!("deny {OTHER_HOST}")] }), &[80], &[443]);
+    check_build(
+        &world,
+        json!({ "rules": [format!("deny {OTHER_HOST}")], "default": "allow" }),
+        &[80],
+        &[443],
+    );
 }
 
 /// Returns a script that succeeds if [`HOST`] responds on these ports, and [`OTHER_HOST`] is refused at its address.

@@ -1,15 +1,43 @@
 //! Egress policies and egress logs.
 
-use atoll_api::egress::{EgressLog, EgressPolicy, PolicyError};
+use atoll_api::egress::{Action, EgressLog, EgressPolicy, PolicyError, PolicyUpdate};
 use atoll_api_rest::{EgressPolicyDto, ErrorBody, UpdateEgressPolicy};
 use atoll_ops::{SandboxView, cluster, regional as ops};
 use axum::Json;
 use http::StatusCode;
+use serde::Deserialize;
 
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, PathParams, QueryParams};
 use crate::v1::tenancy::organizations::organization_param;
+
+/// An [`EgressPolicyDto`] that tells an omitted `default` from `allow`.
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct Replacement {
+    rules: Vec<String>,
+    default: Option<Action>,
+    log: bool,
+}
+
+enum Change {
+    Whole(EgressPolicy),
+    Partial(PolicyUpdate),
+}
+
+impl Replacement {
+    /// New rules alone must not open a policy that denies by default.
+    fn parse(self) -> Result<Change, ApiError> {
+        let Replacement { rules, default, log } = self;
+        if default.is_none() && (log || !rules.is_empty()) {
+            let update =
+                UpdateEgressPolicy { rules: Some(rules), log: Some(log), ..UpdateEgressPolicy::default() };
+            return update.parse().map(Change::Partial).map_err(invalid);
+        }
+        parse_policy(&EgressPolicyDto { rules, default: default.unwrap_or_default(), log }).map(Change::Whole)
+    }
+}
 
 /// Returns a sandbox's own egress policy.
 #[utoipa::path(
@@ -24,7 +52,7 @@ pub(crate) async fn read_policy(
     Ok(policy_of(requester.perform(ops::Get { sandbox: path.sandbox()? }).await?))
 }
 
-/// Replaces a sandbox's egress policy, even while it is running. Omitted fields are reset to their defaults.
+/// Replaces a sandbox's egress policy, even while it is running. Rules without `default` keep the current one, and `{}` removes the policy.
 #[utoipa::path(
     put, path = "/sandbox/{sandboxIdOrName}/egress-policy", operation_id = "setEgressPolicy", tag = "sandbox", security(("bearer" = [])),
     params(("sandboxIdOrName" = String, Path)), request_body = EgressPolicyDto,
@@ -33,10 +61,13 @@ pub(crate) async fn read_policy(
 pub(crate) async fn set_policy(
     requester: Requester,
     path: PathParams,
-    Body(body): Body<EgressPolicyDto>,
+    Body(body): Body<Replacement>,
 ) -> Result<Json<EgressPolicyDto>, ApiError> {
-    let op = ops::SetEgressPolicy { sandbox: path.sandbox()?, policy: parse_policy(&body)? };
-    Ok(policy_of(requester.perform(op).await?))
+    let sandbox = path.sandbox()?;
+    Ok(policy_of(match body.parse()? {
+        Change::Whole(policy) => requester.perform(ops::SetEgressPolicy { sandbox, policy }).await?,
+        Change::Partial(update) => requester.perform(ops::UpdateEgressPolicy { sandbox, update }).await?,
+    }))
 }
 
 /// Changes a sandbox's egress policy atomically, even while it is running. Omitted fields stay unchanged.
@@ -78,10 +109,17 @@ pub(crate) async fn read_log(
 pub(crate) async fn set_organization_policy(
     requester: Requester,
     path: PathParams,
-    Body(body): Body<EgressPolicyDto>,
+    Body(body): Body<Replacement>,
 ) -> Result<StatusCode, ApiError> {
-    let (organization_id, policy) = (organization_param(&path)?, parse_policy(&body)?);
-    requester.perform(cluster::SetOrganizationEgressPolicy { organization_id, policy }).await?;
+    let organization_id = organization_param(&path)?;
+    match body.parse()? {
+        Change::Whole(policy) => {
+            requester.perform(cluster::SetOrganizationEgressPolicy { organization_id, policy }).await?;
+        }
+        Change::Partial(update) => {
+            requester.perform(cluster::UpdateOrganizationEgressPolicy { organization_id, update }).await?;
+        }
+    }
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -112,4 +150,23 @@ pub(super) fn invalid(error: PolicyError) -> ApiError {
 
 fn policy_of(view: SandboxView) -> Json<EgressPolicyDto> {
     Json((*view.record.spec.egress.policy.unwrap_or_default()).into())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_replacement_opens_a_policy_only_if_it_says_so() {
+        let parse = |body| serde_json::from_value::<Replacement>(body).unwrap().parse().ok();
+
+        for body in [json!({ "rules": ["allow example.org"] }), json!({ "log": true })] {
+            assert!(matches!(parse(body), Some(Change::Partial(PolicyUpdate { default: None, .. }))));
+        }
+        for body in [json!({}), json!({ "rules": ["deny example.org"], "default": "allow" })] {
+            assert!(matches!(parse(body), Some(Change::Whole(EgressPolicy { default: Action::Allow, .. }))));
+        }
+    }
 }
