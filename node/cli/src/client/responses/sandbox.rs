@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use atoll_api::termination::ErrorCause;
 use atoll_api_rest::{SandboxState, SandboxVolume, Timestamp};
 use serde::Deserialize;
 
@@ -37,6 +38,7 @@ pub struct Sandbox {
     #[serde(default)]
     pub unresponsive: bool,
     pub error_reason: Option<String>,
+    pub error_cause: Option<ErrorCause>,
     pub last_termination: Option<Termination>,
     #[serde(default)]
     pub auto_stop_interval: u64,

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Result, ensure};
+use atoll_api::termination::ErrorCause;
 use atoll_api_rest::SandboxState::{self, Archived, Paused, Started, Stopped};
 use reqwest::Method;
 
@@ -90,7 +91,12 @@ pub async fn run(args: &SandboxesArgs, transition: Transition) -> Result<()> {
 
 /// A sandbox may have started during the confirmation, or while earlier ones were being deleted.
 async fn ensure_state(client: &Client, id: &str, states: &[String]) -> Result<()> {
-    let Sandbox { name, state, .. } = client.get(&path(id, "")).await?;
+    let Sandbox { name, state, error_cause, .. } = client.get(&path(id, "")).await?;
+    ensure!(
+        error_cause != Some(ErrorCause::NodeLost),
+        "{} only waits for its node, so it was kept; to delete it, give its name",
+        sanitize(&name)
+    );
     ensure!(
         states.iter().any(|selected| selected == state.name()),
         "{} is now {state}, so it was kept",

@@ -155,16 +155,20 @@ impl Cluster {
         Some(node["name"].as_str().unwrap().to_owned())
     }
 
-    /// Runs a command that must succeed, and returns its standard output and standard error.
-    #[track_caller]
-    pub fn atoll(&self, arguments: &[&str]) -> (String, String) {
+    pub fn try_atoll(&self, arguments: &[&str]) -> std::process::Output {
         let ready = &self.world.cluster.ready;
-        let output = Command::new(&ready.join_command[0])
+        Command::new(&ready.join_command[0])
             .args(arguments)
             .env("DAYTONA_API_URL", format!("{}/api", self.nodes[0].http))
             .env("DAYTONA_API_KEY", &ready.api_key)
             .output()
-            .unwrap();
+            .unwrap()
+    }
+
+    /// Runs a command that must succeed, and returns its standard output and standard error.
+    #[track_caller]
+    pub fn atoll(&self, arguments: &[&str]) -> (String, String) {
+        let output = self.try_atoll(arguments);
         let [stdout, stderr] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
         assert!(output.status.success(), "{arguments:?}: {stdout}{stderr}");
         (stdout, stderr)

@@ -76,6 +76,8 @@ pub fn failed_saves() {
         assert!(waiting["errorReason"].as_str().unwrap().contains("recover?force=true"), "{waiting}");
     }
     assert_eq!(cluster.try_post(&format!("/api/sandbox/{id}/recover"), &json!({})).status, 503);
+    let cleanup = cluster.try_atoll(&["sandbox", "delete", "--state", "error", "--yes"]);
+    assert!(String::from_utf8_lossy(&cleanup.stderr).contains("only waits for its node"), "{cleanup:?}");
 
     assert_eq!(cluster.act(&id, "recover?force=true")["state"], "started");
     assert_eq!(cluster.exec(&id, "cat file /mnt/data/file"), "saved\nsaved\n");
