@@ -29,7 +29,7 @@ use self::verification::Tracking;
 use super::Sandbox;
 use super::live::Live;
 use crate::capabilities::Changes;
-use crate::embedded::storage::change_journal::ChangeJournal;
+use crate::embedded::storage::change_journal::{ChangeJournal, Position};
 use crate::embedded::storage::disk::{commit_every_second, device, fs_dir};
 use crate::embedded::storage::layer_stream::stream;
 use crate::embedded::storage::layers::diff::{EMPTY_LAYER_BYTES, ReadMode, write_changes_as};
@@ -41,8 +41,9 @@ use crate::sync_counter::{SyncCount, SyncCounter};
 
 /// Reading more than this would keep the sandbox frozen for more than a few tens of milliseconds.
 const FROZEN_READ_BYTES_MAX: u64 = 8 << 20;
-/// Top layers up to this total size are always merged into the next layer. It is small, because a fork waits
-/// for the merge.
+/// Top layers up to this total size, which is a few entries, are always merged into the next layer.
+const TINY_MERGE_BYTES: u64 = 16 << 10;
+/// The most that a shallow stack merges. It is small, because a reply or a fork waits for the merge.
 const SHALLOW_MERGE_BYTES: u64 = 256 << 10;
 /// From this depth on, larger layers are merged too.
 const DEEP_LAYERS: usize = 16;
@@ -80,6 +81,8 @@ pub(crate) struct DiskActivity {
     saved_syncs: Vec<(u64, SyncCount)>,
     /// A checkpoint mark and the expected size of the next layer, as [`has_changed`] has just measured it.
     measured: Option<(u64, u64)>,
+    /// The size of the changes between a checkpoint mark and a position of the journal, if it is not 0.
+    journal_bytes: Option<((u64, Position), u64)>,
     pub(crate) tracking: Tracking,
 }
 
@@ -197,10 +200,16 @@ fn measure_with_journal(sandbox: &Sandbox, overlay: OverlayDirs, mark: u64, jour
     if changed_inodes.as_ref().is_some_and(|inodes| inodes.is_empty()) {
         return 0;
     }
+    // A requested save asks twice.
+    let known = sandbox.disk_activity().journal_bytes.take().filter(|(of, _)| *of == (mark, position));
+    if let Some((_, bytes)) = known.filter(|_| changed_inodes.is_some()) {
+        return bytes;
+    }
     let Some(stored) = load(sandbox, mark) else { return u64::MAX };
     let bytes = changed_bytes(&OverlayDirs { changed_inodes, ..overlay }, &stored.index);
-    if bytes == 0 {
-        journal.record_checkpoint(mark, position, stored.index.inodes());
+    match bytes {
+        0 => journal.record_checkpoint(mark, position, stored.index.inodes()),
+        _ => sandbox.disk_activity().journal_bytes = Some(((mark, position), bytes)),
     }
     bytes
 }
@@ -437,8 +446,8 @@ impl StoredIndex {
             if above + layer.bytes > merge_bytes || layer.has_patches && !is_deep {
                 break;
             }
-            // A large layer waits for as much new data, or every save of a deep stack would rewrite it.
-            if layer.bytes <= above || !layer.has_patches && above + layer.bytes <= SHALLOW_MERGE_BYTES {
+            // A large layer waits for as much new data, or every save would rewrite it.
+            if layer.bytes <= above || !layer.has_patches && above + layer.bytes <= TINY_MERGE_BYTES {
                 retained = level;
             }
             above += layer.bytes;
@@ -609,6 +618,8 @@ mod tests {
     #[test]
     fn a_shallow_stack_merges_only_tiny_layers() {
         assert_eq!(stack(&[270 << 20, 4 << 20, 10 << 10]).retained_layers(None, ReadMode::Quiesced), 2);
+        assert_eq!(stack(&[100 << 10, 10 << 10]).retained_layers(None, ReadMode::Quiesced), 1);
+        assert_eq!(stack(&[100 << 10, 100 << 10, 10 << 10]).retained_layers(None, ReadMode::Quiesced), 0);
         assert_eq!(stack(&[1 << 20; DEEP_LAYERS]).retained_layers(None, ReadMode::Quiesced), 8);
     }
 

@@ -8,6 +8,7 @@
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io::{self, Write};
+use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd};
 
 use rustix::fs::{
@@ -528,14 +529,14 @@ fn is_stored(stat: &Stat) -> bool {
 /// Reads a file's xattrs, excluding overlayfs metadata and security module labels.
 pub(super) fn xattrs(dir: BorrowedFd<'_>, name: &[u8]) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
     let path = proc_fd_path(&dir, name);
-    let mut list = vec![0; XATTR_BYTES_MAX];
-    let length = match llistxattr(path.as_slice(), list.as_mut_slice()) {
-        Ok(length) => length,
-        Err(Errno::OPNOTSUPP) => 0,
+    // Zeroing this buffer would take longer than the rest of a small file's entry.
+    let mut buffer = [MaybeUninit::uninit(); XATTR_BYTES_MAX];
+    let list: &[u8] = match llistxattr(path.as_slice(), &mut buffer) {
+        Ok((list, _)) => list,
+        Err(Errno::OPNOTSUPP) => &[],
         Err(error) => return Err(error.into()),
     };
-    let mut names: Vec<&[u8]> =
-        list[..length].split(|byte| *byte == 0).filter(|name| !name.is_empty()).collect();
+    let mut names: Vec<&[u8]> = list.split(|byte| *byte == 0).filter(|name| !name.is_empty()).collect();
     names.sort_unstable();
     let mut kept = Vec::new();
     for name in names {
