@@ -17,6 +17,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from dev_cluster import Client, Cluster, dev_cluster, wait_until
+from gvisor_project import PROJECT
 
 SAMPLES = 40
 FILES = 100_000
@@ -145,6 +146,10 @@ def many_writers(cluster: Cluster, seconds: int) -> Iterator[tuple[str, str]]:
     def age_s(sandbox: Any) -> float:
         return time.time() - datetime.fromisoformat(client.get(sandbox)["backupCreatedAt"]).timestamp()
 
+    time.sleep(5)
+    cpu_before = cluster.cpu_seconds()
+    time.sleep(10)
+    yield f"CPU use of {WRITERS} idle sandboxes and their nodes", f"{(cluster.cpu_seconds() - cpu_before) / 10:.1%}"
     yield "One sandbox appends once a second: p99", p99_of_writers(client, sandboxes[:1], 30)
     terms_before = terms()
     yield f"{WRITERS} sandboxes do: p99", p99_of_writers(client, sandboxes, seconds)
@@ -171,6 +176,9 @@ def measure(atoll: str, seconds: int) -> dict[str, str]:
         rows = dict(commands(client, sandbox, ""))
         rows.update(previews(client, server))
         rows[f"An upload of {UPLOAD_MIB} MiB; with a backup"] = upload(client, server)
+        client.delete(server)
+        server = client.create()
+        rows["Installing, building and testing a Node.js project"] = median_ms(lambda: client.run(server, PROJECT), 1)
         client.delete(server)
         rows[f"A command that writes {FILES:,} files"] = median_ms(
             lambda: client.run(sandbox, f"python3 -c '{WRITE_FILES}'"), 1
