@@ -6,10 +6,12 @@
 //!
 //! The journal only avoids work: if it has lost events, or began after a checkpoint, it has no list for it.
 
+mod writer;
+
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read};
-use std::os::unix::fs::{DirEntryExt, MetadataExt};
+use std::os::unix::fs::DirEntryExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock, Weak};
 use std::thread;
@@ -21,6 +23,7 @@ use tokio::io::unix::AsyncFd;
 use tokio::runtime::Handle;
 use tokio_util::task::AbortOnDropHandle;
 
+use self::writer::Writer;
 use super::layers::file_clock_ns;
 use super::mounts::kernel_version;
 use crate::embedded::sys;
@@ -83,8 +86,7 @@ struct State {
     changed: HashMap<u64, Position>,
     /// Files that may have been opened or closed for writing since the last poll.
     unprobed: HashSet<u64>,
-    /// Files that are open for writing, each with its ctime unless it may change again without a new one.
-    writers: HashMap<u64, Option<i64>>,
+    writers: HashMap<u64, Writer>,
     /// Whether `unprobed` and `writers` include every file that is open for writing.
     knows_writers: bool,
     /// The checkpoints that have every change up to a position, by mark.
@@ -237,13 +239,12 @@ impl State {
             }
         }
         let now_ns = file_clock_ns();
-        for (inode, known_ns) in std::mem::take(&mut self.writers) {
-            let Some(metadata) = metadata(inode)? else { continue };
-            let ctime_ns = metadata.ctime() * 1_000_000_000 + metadata.ctime_nsec();
-            if known_ns != Some(ctime_ns) {
+        for (inode, mut writer) in std::mem::take(&mut self.writers) {
+            let Some(has_changed) = writer.poll(&root, inode, now_ns)? else { continue };
+            if has_changed {
                 self.record_change(inode);
             }
-            self.writers.insert(inode, Some(ctime_ns).filter(|ctime_ns| *ctime_ns < now_ns));
+            self.writers.insert(inode, writer);
         }
         Ok(())
     }
@@ -279,6 +280,7 @@ impl State {
             self.unprobed.insert(inode);
         }
         if is_change {
+            self.writers.entry(inode).and_modify(Writer::close);
             self.record_change(inode);
         }
         if is_dir && mask & libc::FAN_MOVE_SELF != 0 {
@@ -300,6 +302,7 @@ impl State {
         self.knows_writers = false;
         self.changed = HashMap::new();
         self.checkpoints.clear();
+        self.writers.values_mut().for_each(Writer::close);
     }
 }
 
