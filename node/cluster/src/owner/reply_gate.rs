@@ -8,6 +8,7 @@ mod catch_up;
 use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use atoll_api::ids::{NodeId, SandboxId};
@@ -17,7 +18,7 @@ use atoll_consensus::state::region::{Protection, RegionCommand, RegionOutcome, R
 use atoll_reconciler::RunnerHandle;
 use atoll_runtime::{Incarnation, SyncCount, SyncCounter};
 use parking_lot::Mutex;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::{debug, warn};
 
 use super::disk_saver::{Cause, Disk, DiskSaver, Unsaved};
@@ -29,6 +30,9 @@ const SAVE_TIMEOUT: Duration = Duration::from_secs(5);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(15);
 /// The same wait in a region without automatic failover, where the reply passes in any case.
 const ADVISORY_REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+/// A group of replies is complete once none has arrived for this long.
+const GROUP_GAP: Duration = Duration::from_millis(5);
+const GROUP_DELAY_MAX: Duration = Duration::from_millis(100);
 
 /// The writes that a reply acknowledges.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,6 +58,8 @@ struct DiskState {
     /// One reply at a time saves the disk, for all replies that arrived before it began.
     turn: tokio::sync::Mutex<Turn>,
     saved_syncs: Mutex<Option<SavedSyncs>>,
+    /// The number of applications' replies that have queued for a turn.
+    arrivals: AtomicU64,
 }
 
 #[derive(Default)]
@@ -62,6 +68,9 @@ struct Turn {
     synced_from: Option<Instant>,
     saved_from: Option<Instant>,
     refused_at: Option<Instant>,
+    /// How long the latest save took, and the [arrivals](DiskState::arrivals) before it.
+    save_duration: Duration,
+    saved_arrivals: u64,
     /// Whether this process has reported the disk as ahead, and has proposed nothing else since.
     is_ahead: bool,
 }
@@ -140,8 +149,8 @@ impl ReplyGate {
         {
             return Ok(());
         }
+        disk.state.arrivals.fetch_add(u64::from(writes == Writes::Synced), Ordering::Relaxed);
         let mut turn = disk.state.turn.lock().await;
-        let (began, deadline) = (Instant::now(), arrived + SAVE_TIMEOUT);
         // A node that returns from a power cut keeps its own disk, even if another node has a replica.
         let needs_sync = writes == Writes::All && turn.synced_from < Some(arrived);
         let needs_save = protection == Protection::Replica
@@ -150,6 +159,10 @@ impl ReplyGate {
         if needs_save && turn.refused_at >= Some(arrived) {
             return Err(refusal());
         }
+        if needs_save {
+            turn.saved_arrivals = disk.state.complete_group(&turn).await;
+        }
+        let (began, deadline) = (Instant::now(), arrived + SAVE_TIMEOUT);
         let sync = async { needs_sync && self.sync(disk, deadline).await };
         let save = async {
             if needs_save { Some(self.saver.save_for_reply(&disk.disk, deadline).await) } else { None }
@@ -160,7 +173,7 @@ impl ReplyGate {
         }
         match saved {
             None => {}
-            Some(Ok(())) => turn.saved_from = Some(began),
+            Some(Ok(())) => (turn.saved_from, turn.save_duration) = (Some(began), began.elapsed()),
             Some(Err(Unsaved { cause: Cause::NodeLost, .. })) => return Err(refusal()),
             Some(Err(unsaved)) => self.suspend_failover(disk, &mut turn, &unsaved.to_string()).await?,
         }
@@ -228,6 +241,20 @@ fn refusal() -> io::Error {
     io::Error::new(io::ErrorKind::ConnectionAborted, "the writes before the reply could not be saved")
 }
 
+impl DiskState {
+    /// Delays a save while several replies wait and more keep arriving, as a database's group commit does. Saves that
+    /// follow each other directly would leave a busy server little time to work. Returns the number of arrivals.
+    async fn complete_group(&self, turn: &Turn) -> u64 {
+        let deadline = Instant::now() + GROUP_DELAY_MAX.min(2 * turn.save_duration);
+        let (mut before, mut arrivals) = (turn.saved_arrivals + 1, self.arrivals.load(Ordering::Relaxed));
+        while arrivals > before && Instant::now() < deadline {
+            sleep(GROUP_GAP).await;
+            (before, arrivals) = (arrivals, self.arrivals.load(Ordering::Relaxed));
+        }
+        arrivals
+    }
+}
+
 impl GatedDisk {
     fn has_saved_syncs(&self) -> bool {
         self.state.saved_syncs.lock().as_ref().is_some_and(|syncs| syncs.counter.read() == Some(syncs.count))
@@ -276,5 +303,35 @@ impl Passage {
             let gated = disks.filter_map(|disk| Some((disk, protection(disk).filter(|_| is_gated)?)));
             gated.filter(|(_, protection)| !is_synced_only || *protection == Protection::Replica).collect()
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_save_waits_only_while_a_group_of_replies_grows() {
+        for (queued, later, gaps) in [(1, 0, 0), (2, 0, 1), (2, 3, 4), (2, 1000, 20)] {
+            let state = DiskState { arrivals: queued.into(), ..DiskState::default() };
+            let (turn, began) = (Turn { save_duration: SAVE_TIMEOUT, ..Turn::default() }, Instant::now());
+            let arrive = async {
+                sleep(Duration::from_millis(1)).await;
+                for _ in 0..later {
+                    state.arrivals.fetch_add(1, Ordering::Relaxed);
+                    sleep(GROUP_GAP).await;
+                }
+            };
+
+            let (waited, ()) = tokio::join!(
+                async {
+                    state.complete_group(&turn).await;
+                    began.elapsed()
+                },
+                arrive
+            );
+
+            assert_eq!(waited, GROUP_GAP * gaps, "{queued} and {later}");
+        }
     }
 }
