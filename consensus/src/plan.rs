@@ -119,7 +119,7 @@ fn reschedule(
         }
         let with_users = users.fold(own, |all, user| all.plus(&user.spec));
         let best = |requirements: Requirements| {
-            let node_id = best_node(state, loads, &planned, record, requirements, None)?;
+            let node_id = best_node(state, loads, &planned, record, requirements, |_, _| true)?;
             Some((node_id, requirements.resources))
         };
         // If no node fits all of the volume's sandboxes, place the volume anyway so that some can run.
@@ -145,7 +145,14 @@ pub fn rollback_target(
     sandbox_id: SandboxId,
     record: &SandboxRecord,
 ) -> Option<NodeId> {
-    best_node(state, loads, &BTreeMap::new(), record, restart_requirements(state, sandbox_id, record), None)
+    best_node(
+        state,
+        loads,
+        &BTreeMap::new(),
+        record,
+        restart_requirements(state, sandbox_id, record),
+        |_, _| true,
+    )
 }
 
 /// Chooses the node to move a sandbox and its `companions` to, preferably one that has its restore point.
@@ -157,7 +164,9 @@ pub fn next_owner(
 ) -> Option<NodeId> {
     let requirements =
         companions.iter().fold(Requirements::of(state, record), |all, other| all.plus(&other.spec));
-    best_node(state, loads, &BTreeMap::new(), record, requirements, Some(record.placement.node_id))
+    best_node(state, loads, &BTreeMap::new(), record, requirements, |node_id, _| {
+        node_id != record.placement.node_id
+    })
 }
 
 /// Returns whether a paused sandbox's own node is healthy and has the capacity to resume it.
@@ -173,7 +182,20 @@ pub fn resume_target(
     record: &SandboxRecord,
 ) -> Option<Placement> {
     record.replicated_memory().filter(|_| record.is_suspended() && state.is_movable(sandbox_id, record))?;
-    let node_id = next_owner(state, loads, record, &[]).filter(|node_id| is_healthy(loads, *node_id))?;
+    let owner = record.placement.node_id;
+    let may_fail_over =
+        record.durability().can_fail_over() && state.has_other_replica(owner, record.restore_point()?);
+    if !is_healthy(loads, owner) && !may_fail_over {
+        return None;
+    }
+    // The sandbox may run on gVisor only because of its node's minimum level.
+    let is_candidate = |node_id, node: &RegionNode| {
+        node_id != owner
+            && is_healthy(loads, node_id)
+            && record.spec.isolation.max(node.min_isolation) == record.isolation()
+    };
+    let node_id =
+        best_node(state, loads, &BTreeMap::new(), record, Requirements::of(state, record), is_candidate)?;
     Some(Placement { node_id, generation: record.placement.generation.next() })
 }
 
@@ -190,7 +212,7 @@ fn best_node(
     planned: &BTreeMap<NodeId, NodeUsage>,
     record: &SandboxRecord,
     requirements: Requirements,
-    excluded: Option<NodeId>,
+    is_candidate: impl Fn(NodeId, &RegionNode) -> bool,
 ) -> Option<NodeId> {
     let saved = record.restore_point();
     let rank = |(node_id, node): (&NodeId, &RegionNode)| {
@@ -212,7 +234,7 @@ fn best_node(
         let faults = [load.cannot_run, load.pressure.low_memory, load.is_failing, load.is_flapping];
         Some((faults, !has_replica, score, *node_id))
     };
-    let ranks = state.nodes.iter().filter(|(node_id, _)| Some(**node_id) != excluded).filter_map(rank);
+    let ranks = state.nodes.iter().filter(|(node_id, node)| is_candidate(**node_id, node)).filter_map(rank);
     ranks.min().map(|(.., node_id)| node_id)
 }
 

@@ -110,9 +110,13 @@ impl RegionState {
 
 #[cfg(test)]
 mod tests {
+    use atoll_api::durability::ON_NODE_LOSS;
     use atoll_api::ids::NodeId;
+    use atoll_api::isolation::Isolation;
 
     use super::*;
+    use crate::place::NodeLoadView;
+    use crate::plan::resume_target;
     use crate::state::region::tests::world::*;
     use crate::state::region::{NodeHealth, RegionCommand, SavedDisk};
 
@@ -159,6 +163,40 @@ mod tests {
             now_ms: NOW_MS,
         });
         world.record(1).storage.memory.clone()
+    }
+
+    fn target(world: &World, healthy: &[u64]) -> Option<u64> {
+        let load = NodeLoadView { heartbeat_age_ms: Some(0), ..NodeLoadView::default() };
+        let loads = healthy.iter().map(|node| (NodeId(*node), load)).collect();
+        resume_target(&world.state, &loads, sandbox_id(1), world.record(1))
+            .map(|placement| placement.node_id.0)
+    }
+
+    #[test]
+    fn a_sandbox_resumes_only_on_a_node_with_the_same_kernel() {
+        let mut world = suspended();
+        world.state.sandboxes.get_mut(&sandbox_id(1)).unwrap().node_isolation = Isolation::Gvisor;
+        assert_eq!(target(&world, &[1, 2, 3]), None);
+
+        world.state.nodes.get_mut(&NodeId(3)).unwrap().min_isolation = Isolation::Gvisor;
+
+        assert_eq!(target(&world, &[1, 2, 3]), Some(3));
+    }
+
+    #[test]
+    fn a_sandbox_leaves_a_silent_node_only_if_it_could_fail_over() {
+        let (mut kept, mut without_replica) = (suspended(), suspended());
+        assert_eq!(target(&kept, &[2, 3]), Some(2));
+
+        kept.state
+            .sandboxes
+            .get_mut(&sandbox_id(1))
+            .unwrap()
+            .labels
+            .insert(ON_NODE_LOSS.into(), "keep".into());
+        without_replica.accept(set_health(2, NodeHealth::Down));
+
+        assert_eq!([target(&kept, &[2, 3]), target(&without_replica, &[3])], [None, None]);
     }
 
     #[test]
