@@ -257,7 +257,10 @@ impl RegionState {
                 let own = NodeUsage::for_record(record);
                 let additional = NodeUsage::of(record.spec.resources, desired).saturating_sub(own);
                 self.check_quota(record.organization_id, additional)?;
-                self.check_resume_capacity(record)?;
+                // A failover checks the capacity of the next node.
+                if !(record.is_suspended() && record.phase == Phase::Lost) {
+                    self.check_resume_capacity(record)?;
+                }
             }
             Desired::Paused => check_pause(record)?,
             Desired::Archived => check_archive(record)?,

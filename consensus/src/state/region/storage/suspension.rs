@@ -252,4 +252,12 @@ mod tests {
             (Desired::Running, &Some(MEMORY.into()))
         );
     }
+
+    #[test]
+    fn a_failover_needs_no_capacity_on_the_lost_node() {
+        let mut world = suspended();
+        world.state.nodes.get_mut(&NodeId(1)).unwrap().sandboxes_max = 0;
+
+        assert_eq!(fail_over(&mut world), Some(MEMORY.into()));
+    }
 }
