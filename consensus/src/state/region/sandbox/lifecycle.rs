@@ -196,8 +196,9 @@ impl RegionState {
             if last
                 .as_ref()
                 .is_some_and(|last| record.restore_point().is_some_and(|it| it.image != last.image))
+                && record.storage.suspension.take().is_some_and(|suspension| suspension.memory.is_some())
             {
-                record.storage.suspension = None;
+                record.record_termination(TerminationReason::NodeLost, now_ms);
             }
             record.pass_to(Successor::Failover { to: placement });
             if let Some(saved) = last {

@@ -260,4 +260,16 @@ mod tests {
 
         assert_eq!(fail_over(&mut world), Some(MEMORY.into()));
     }
+
+    #[test]
+    fn a_failover_from_an_older_copy_reports_the_lost_processes() {
+        let mut world = suspended();
+        let record = world.state.sandboxes.get_mut(&sandbox_id(1)).unwrap();
+        let saved = record.storage.last_restore_point.as_mut().unwrap();
+        saved.holders = [NodeId(1)].into();
+        saved.in_bucket = Some(SavedDisk { image: "older".into(), ..saved.clone() }.to_bucket_copy());
+
+        assert_eq!(fail_over(&mut world), None);
+        assert!(world.record(1).termination.is_some());
+    }
 }
