@@ -128,7 +128,9 @@ def sandboxes() -> None:
     assert box.set_labels({"x": "y"}) == {"x": "y", "name": f"second-{mode}"}
     box.stop()
     assert box.exec("echo woken").output == "woken\n"
+    box.set_labels({"x": "y", "atoll/pause-after-idle": "3600"})
     assert not box.update_lifecycle_policy(wake_on_request=False).wake_on_request
+    box.set_labels({"x": "y"})
     box.update_env({"LATER": "l"}, unset=["A"])
     assert box.exec("echo $A$LATER").output == "l\n"
     assert box.metrics().memory_total_bytes > 0

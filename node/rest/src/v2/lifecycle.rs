@@ -19,13 +19,11 @@ const NEVER: i64 = -1;
 
 /// Stores `wake_on_request` in the label that API v1 uses.
 pub(super) fn wake_update(wake: Option<bool>) -> LabelUpdate {
-    let key = WAKE_ON_REQUEST.to_owned();
-    match wake {
-        None => LabelUpdate::default(),
-        Some(true) => {
-            LabelUpdate { set: [(key, "true".to_owned())].into(), pins: true, ..LabelUpdate::default() }
-        }
-        Some(false) => LabelUpdate { remove: [key].into(), ..LabelUpdate::default() },
+    let Some(wake) = wake else { return LabelUpdate::default() };
+    LabelUpdate {
+        set: [(WAKE_ON_REQUEST.to_owned(), wake.to_string())].into(),
+        pins: true,
+        ..LabelUpdate::default()
     }
 }
 
