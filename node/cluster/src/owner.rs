@@ -166,7 +166,8 @@ impl Owner {
                             .filter(|_| assignments::is_fencing_exempt(record))
                             .map(|_| started_at_ms);
                         let used_at_ms = used_at_ms.max(unfenced_floor_ms);
-                        let desired = idle_target(record, used_at_ms, &clock)?;
+                        let has_linked = state.linked_to(sandbox_id).next().is_some();
+                        let desired = idle_target(record, has_linked, used_at_ms, &clock)?;
                         // A sandbox with forks cannot be deleted, but must not keep running.
                         let must_stop = desired == Desired::Deleted
                             && record.phase == Phase::Running
@@ -182,7 +183,7 @@ impl Owner {
                         idle.extend(ownerless.filter_map(|(id, record)| {
                             let used_at_ms =
                                 if record.deletes_when_idle() { self.activity.last_ms(*id) } else { None };
-                            Some((*id, idle_target(record, used_at_ms, &clock)?))
+                            Some((*id, idle_target(record, false, used_at_ms, &clock)?))
                         }));
                     }
                     idle.retain(|(id, desired)| match (desired, state.sandboxes.get(id)) {

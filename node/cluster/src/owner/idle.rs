@@ -18,8 +18,14 @@ const MINUTE_MS: u64 = 60_000;
 const VOLUME_RETRY_DELAY_MS: u64 = 10_000;
 
 /// Returns the desired state to propose, if any. `used_at_ms` is the last activity known to this node.
-/// Changes to the record also count as activity, except for node loss and moves.
-pub fn idle_target(record: &SandboxRecord, used_at_ms: Option<u64>, clock: &TimerClock) -> Option<Desired> {
+/// Changes to the record also count as activity, except for node loss and moves. The label does not pause a sandbox
+/// that `has_linked` sandboxes, because that would delete them.
+pub fn idle_target(
+    record: &SandboxRecord,
+    has_linked: bool,
+    used_at_ms: Option<u64>,
+    clock: &TimerClock,
+) -> Option<Desired> {
     // Only the greatest timestamp of activity is kept, which need not be the latest once the clock has stepped.
     let stepped_at_ms = clock.stepped_at_ms().filter(|_| record.phase == Phase::Running);
     let used_at_ms = used_at_ms.max(stepped_at_ms).unwrap_or(0).max(record.last_user_change_ms());
@@ -27,7 +33,12 @@ pub fn idle_target(record: &SandboxRecord, used_at_ms: Option<u64>, clock: &Time
     match (&record.phase, record.desired) {
         (Phase::Running, Desired::Running) => {
             let due = |timeout_ms: Option<u64>| timeout_ms.filter(|ms| clock.has_elapsed(used_at_ms, *ms));
-            match (due(pause_timeout_ms(record)), due(interval_ms(record.intervals.auto_stop_minutes))) {
+            let pause_ms = if has_linked {
+                interval_ms(record.intervals.auto_pause_minutes)
+            } else {
+                pause_timeout_ms(record)
+            };
+            match (due(pause_ms), due(interval_ms(record.intervals.auto_stop_minutes))) {
                 (Some(pause), Some(stop)) if stop < pause => Some(Desired::Stopped),
                 (Some(_), _) => Some(Desired::Paused),
                 (None, Some(_)) if record.deletes_when_idle() => Some(Desired::Deleted),
@@ -102,7 +113,7 @@ mod tests {
     use super::*;
 
     fn idle_target(record: &SandboxRecord, used_at_ms: Option<u64>, now_ms: u64) -> Option<Desired> {
-        super::idle_target(record, used_at_ms, &TimerClock::synchronized(now_ms))
+        super::idle_target(record, false, used_at_ms, &TimerClock::synchronized(now_ms))
     }
 
     fn record(
@@ -180,7 +191,7 @@ mod tests {
             (TimerClock { now_ms: hour_ms + 15 * MINUTE_MS, ..stepped }, all),
         ] {
             assert_eq!(
-                sandboxes.each_ref().map(|it| super::idle_target(it, None, &clock)),
+                sandboxes.each_ref().map(|it| super::idle_target(it, false, None, &clock)),
                 expected,
                 "{clock:?}"
             );
@@ -288,6 +299,7 @@ mod tests {
         let targets = [9_999, 10_000, u64::MAX].map(|now_ms| idle_target(&sandbox, None, now_ms));
 
         assert_eq!(targets, [None, Some(Desired::Paused), Some(Desired::Paused)]);
+        assert_eq!(super::idle_target(&sandbox, true, None, &TimerClock::synchronized(MINUTE_MS)), None);
     }
 
     #[test]
