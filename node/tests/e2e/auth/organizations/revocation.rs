@@ -33,15 +33,21 @@ const LONG_LIFETIME: Duration = Duration::from_secs(3600);
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 const PRIVATE_PORT: u16 = 8000;
 const PUBLIC_PORT: u16 = 8001;
-/// Responds to `/stream` with a body that never ends.
+/// Listens, and then continues in the background. Responds to `/stream` with a body that never ends. It imports and
+/// polls as little as possible, because all scenes start at once, and sandboxes get little CPU time on a busy machine.
 const SERVER: &str = r#"
-import http.server, threading, time
-class Handler(http.server.BaseHTTPRequestHandler):
-    def do_GET(self):
-        self.send_response(200); self.end_headers()
-        if self.path.startswith("/stream"): time.sleep(600)
-for port in 8000, 8001:
-    threading.Thread(target=http.server.ThreadingHTTPServer(("127.0.0.1", port), Handler).serve_forever).start()
+import _thread, os, select, socket
+listeners = [socket.create_server(("127.0.0.1", port)) for port in (8000, 8001)]
+if os.fork(): os._exit(0)
+os.setsid()
+def serve(client):
+    with client, client.makefile("rb") as request:
+        line = request.readline()
+        while request.readline().strip(): pass
+        client.sendall(b"HTTP/1.0 200 OK\r\n\r\n")
+        if b"/stream" in line: request.read()
+while True:
+    for listener in select.select(listeners, [], [])[0]: _thread.start_new_thread(serve, (listener.accept()[0],))
 "#;
 
 /// Something that ends a source of access.
@@ -232,10 +238,7 @@ impl<'w> Scene<'w> {
     fn new(world: &'w World, tenant: &Tenant<'_>) -> Scene<'w> {
         let (owner, organization) = (Client { world, token: tenant.key.clone() }, tenant.id());
         let id = text(&owner.post("/api/sandbox", json!({}))["id"]).to_owned();
-        let serve = format!(
-            "cat > server.py <<'END'{SERVER}END\nsetsid python3 server.py >/dev/null 2>&1 </dev/null &\n\
-             until bash -c ': </dev/tcp/127.0.0.1/{PUBLIC_PORT}'; do sleep 0.1; done"
-        );
+        let serve = format!("python3 -IS -c '{SERVER}' >/dev/null 2>&1 </dev/null");
         owner.post(&format!("/toolbox/{id}/process/execute"), json!({ "command": serve }));
         let port = format!("/api/v2/sandboxes/{id}/ports/{PUBLIC_PORT}");
         owner.send(Method::PUT, &port, json!({ "public": true })).expect(200);
@@ -302,7 +305,7 @@ impl<'w> Scene<'w> {
             self.with_requests(get("/"), Some(get("/stream")))
         };
         let cookie = |label: &str, path: &str| {
-            let (head, _) = send_head(world.preview(US, label, Method::GET, path));
+            let (head, _) = send_head(world.preview(US, label, Method::GET, path)).unwrap();
             let value = head.lines().find_map(|line| {
                 line.split_once(": ").filter(|(name, _)| name.eq_ignore_ascii_case("set-cookie"))
             });
@@ -433,7 +436,9 @@ impl<'w> Scene<'w> {
     /// `probe` is repeated to try the credential, and `stream` is left open.
     fn with_requests(&self, probe: RequestBuilder, stream: Option<RequestBuilder>) -> Issued<'w> {
         let is_accepted = move || {
-            let (head, _) = send_head(probe.try_clone().unwrap());
+            let send = || send_head(probe.try_clone().unwrap());
+            // A request that is in flight when its credential ends is closed like any other open connection.
+            let (head, _) = send().or_else(|_| send()).unwrap();
             assert!(!head.starts_with("HTTP/1.1 5"), "{head}");
             is_success(&head)
         };
@@ -512,14 +517,14 @@ fn write_request(request: &reqwest::Request) -> TcpStream {
 }
 
 /// Returns the head of the response, and the connection.
-fn send_head(request: RequestBuilder) -> (String, TcpStream) {
+fn send_head(request: RequestBuilder) -> std::io::Result<(String, TcpStream)> {
     let (mut socket, mut head) = (write_request(&request.build().unwrap()), Vec::new());
     while !head.ends_with(b"\r\n\r\n") {
         let mut byte = [0];
-        socket.read_exact(&mut byte).unwrap();
+        socket.read_exact(&mut byte)?;
         head.extend(byte);
     }
-    (String::from_utf8(head).unwrap(), socket)
+    Ok((String::from_utf8(head).unwrap(), socket))
 }
 
 enum Connection {
@@ -533,7 +538,7 @@ impl Connection {
         if built.method() == Method::POST {
             return Connection::Http(write_request(&built));
         }
-        let (head, socket) = send_head(request);
+        let (head, socket) = send_head(request).unwrap();
         assert!(is_success(&head), "{}: {head}", built.url());
         Connection::Http(socket)
     }
