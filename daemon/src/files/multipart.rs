@@ -16,9 +16,10 @@ impl Framing {
     }
 
     /// Returns a part's header. The client identifies the part by the requested path.
-    pub fn part(&self, name: &str, requested: &str, content_type: &str, length: u64) -> String {
+    pub fn part(&self, name: &str, requested: &str, content_type: &str, length: Option<u64>) -> String {
+        let length = length.map(|length| format!("Content-Length: {length}\r\n")).unwrap_or_default();
         format!(
-            "--{}\r\nContent-Disposition: form-data; name=\"{name}\"; {}\r\nContent-Type: {content_type}\r\nContent-Length: {length}\r\n\r\n",
+            "--{}\r\nContent-Disposition: form-data; name=\"{name}\"; {}\r\nContent-Type: {content_type}\r\n{length}\r\n",
             self.boundary,
             filename(requested),
         )
@@ -64,7 +65,7 @@ mod tests {
         let framing = Framing { boundary: "B".into() };
 
         assert_eq!(
-            framing.part("file", "/x", "application/octet-stream", 3),
+            framing.part("file", "/x", "application/octet-stream", Some(3)),
             "--B\r\nContent-Disposition: form-data; name=\"file\"; filename=\"/x\"; filename*=utf-8''%2Fx\r\nContent-Type: application/octet-stream\r\nContent-Length: 3\r\n\r\n"
         );
         assert_eq!(framing.end(), "--B--\r\n");

@@ -330,7 +330,9 @@ pub async fn send(workers: &Workers, path: PathBuf) -> Reply<Response> {
     let mut response = Response::new(Body::from_stream(download.stream()));
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
-    headers.insert(header::CONTENT_LENGTH, length.into());
+    if let Some(length) = length {
+        headers.insert(header::CONTENT_LENGTH, length.into());
+    }
     if let Ok(disposition) = HeaderValue::from_bytes(format!("attachment; {}", filename(&name)).as_bytes()) {
         headers.insert(header::CONTENT_DISPOSITION, disposition);
     }
@@ -606,7 +608,7 @@ async fn part(
             // SDK 2 identifies the file by the error's `path`, and not by the part's header.
             let body = serde_json::to_string(&error.body("POST", &requested))
                 .expect("a struct of strings is always JSON");
-            let head = framing.part("error", &requested, "application/json", body.len() as u64);
+            let head = framing.part("error", &requested, "application/json", Some(body.len() as u64));
             chunk(head + &body).chain(end).boxed()
         }
     }

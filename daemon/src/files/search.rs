@@ -17,8 +17,8 @@ use super::walk::{WALK_TIMEOUT, WalkControl, WalkOutcome, walk};
 const MATCHES_MAX: usize = 10_000;
 /// Maximum total size of all matches. A few lines of a minified file can outweigh thousands of ordinary ones.
 const MATCHED_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// Longer lines are truncated before they are searched.
-const LINE_BYTES_MAX: u64 = 64 * 1024;
+/// A longer line is searched in pieces of this size, and a match has only the piece that contains the pattern.
+const PIECE_BYTES: u64 = 1024 * 1024;
 /// A file with a NUL byte in this prefix counts as binary.
 const PROBE_BYTES: usize = 8 * 1024;
 /// Maximum number of bytes searched per file.
@@ -93,24 +93,24 @@ impl Search<'_> {
         if reader.fill_buf()?.contains(&0) {
             return Ok(());
         }
-        let mut line = Vec::new();
-        for number in 1.. {
-            line.clear();
-            if (&mut reader).take(LINE_BYTES_MAX).read_until(b'\n', &mut line)? == 0 {
-                break;
-            }
-            if line.len() as u64 == LINE_BYTES_MAX && line.last() != Some(&b'\n') {
-                reader.skip_until(b'\n')?;
-            }
-            if self.finder.find(&line).is_some() {
-                let content = String::from_utf8_lossy(&line).trim_end_matches(['\n', '\r']).to_owned();
+        let (mut piece, mut number) = (Vec::new(), 1);
+        while !self.is_at_limit() && (&mut reader).take(PIECE_BYTES).read_until(b'\n', &mut piece)? > 0 {
+            let is_line_complete = piece.ends_with(b"\n");
+            if self.finder.find(&piece).is_some() {
+                let content = String::from_utf8_lossy(&piece).trim_end_matches(['\n', '\r']).to_owned();
                 let found = Match { file: path.to_string_lossy().into_owned(), line: number, content };
                 self.matched_bytes += found.file.len() + found.content.len();
                 self.matches.push(found);
+                if !is_line_complete {
+                    reader.skip_until(b'\n')?;
+                }
+            } else if !is_line_complete {
+                // Keep enough for a match that spans two pieces.
+                piece.drain(..piece.len().saturating_sub(self.finder.needle().len()));
+                continue;
             }
-            if self.is_at_limit() {
-                break;
-            }
+            piece.clear();
+            number += 1;
         }
         Ok(())
     }
@@ -168,11 +168,16 @@ mod tests {
     }
 
     #[test]
-    fn overlong_line_counts_as_one_line() {
+    fn long_line_matches_once_wherever_the_pattern_is() {
         let dir = tempfile::tempdir().unwrap();
-        let long = "x".repeat(LINE_BYTES_MAX as usize * 2);
-        std::fs::write(dir.path().join("a"), format!("{long}\nneedle\n")).unwrap();
+        let long = "x".repeat(PIECE_BYTES as usize - 3);
+        let text = format!("{long}{long}\n{long}needle\nneedle{long}needle\n{long}{long}xxxxxxneedle");
+        std::fs::write(dir.path().join("a"), text).unwrap();
 
-        assert_eq!(find_text(dir.path(), "needle").0[0].line, 2);
+        let (matches, _) = find_text(dir.path(), "needle");
+
+        let found: Vec<_> =
+            matches.iter().map(|found| (found.line, found.content.contains("needle"))).collect();
+        assert_eq!(found, [(2, true), (3, true), (4, true)]);
     }
 }

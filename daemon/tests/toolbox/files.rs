@@ -340,6 +340,9 @@ async fn special_files_do_not_block_workers() {
     let found = world.get("/files/find?path=.&pattern=te").await.expect(200).json();
     assert_eq!(found.as_array().unwrap().len(), 1);
     assert!(world.get("/files/download?path=/proc/version").await.expect(200).text().starts_with("Linux"));
+    let online = "/sys/devices/system/cpu/online";
+    let download = world.get(&format!("/files/download?path={online}")).await.expect(200);
+    assert_eq!(download.text(), std::fs::read_to_string(online).unwrap());
 }
 
 #[tokio::test]
