@@ -57,6 +57,8 @@ pub struct NodeLoadView {
     /// The node has gone down and come back several times recently.
     pub is_flapping: bool,
     pub features: RuntimeFeatures,
+    /// Equal on nodes with the same release and CPU features, which can restore each other's saved memory.
+    pub memory_format: u32,
 }
 
 impl NodeLoadView {

@@ -192,6 +192,7 @@ pub fn resume_target(
     let is_candidate = |node_id, node: &RegionNode| {
         node_id != owner
             && is_healthy(loads, node_id)
+            && !has_other_memory_format(loads, owner, node_id)
             && record.spec.isolation.max(node.min_isolation) == record.isolation()
     };
     let node_id =
@@ -199,13 +200,17 @@ pub fn resume_target(
     Some(Placement { node_id, generation: record.placement.generation.next() })
 }
 
+fn has_other_memory_format(loads: &Loads, a: NodeId, b: NodeId) -> bool {
+    loads.get(&a).zip(loads.get(&b)).is_some_and(|(a, b)| a.memory_format != b.memory_format)
+}
+
 fn is_healthy(loads: &Loads, node_id: NodeId) -> bool {
     loads.get(&node_id).is_some_and(|load| load.fault().is_none())
 }
 
-/// Prefers a node that has a working runner, then one that is not low on memory, not failing and not flapping,
-/// then one that has the sandbox's restore point, and then the least loaded. Load never excludes a node, because
-/// the sandbox would stay down.
+/// Prefers a node that has a working runner, then one that can restore the sandbox's memory, then one that is not low
+/// on memory, not failing and not flapping, then one that has the sandbox's restore point, and then the least loaded.
+/// Load never excludes a node, because the sandbox would stay down.
 fn best_node(
     state: &RegionState,
     loads: &Loads,
@@ -214,7 +219,9 @@ fn best_node(
     requirements: Requirements,
     is_candidate: impl Fn(NodeId, &RegionNode) -> bool,
 ) -> Option<NodeId> {
-    let saved = record.restore_point();
+    let (saved, owner) = (record.restore_point(), record.placement.node_id);
+    let has_memory =
+        record.replicated_memory().is_some() || is_healthy(loads, owner) && record.memory_blocker().is_none();
     let rank = |(node_id, node): (&NodeId, &RegionNode)| {
         let mut load = loads.get(node_id).copied().unwrap_or_default();
         let added = planned.get(node_id).copied().unwrap_or_default();
@@ -231,7 +238,9 @@ fn best_node(
         load.creates_in_flight = load.creates_in_flight.saturating_add(added.sandboxes as u32);
         let score = place::load_score(node, usage, &load, requirements.resources);
         let has_replica = saved.is_some_and(|saved| saved.holders.contains(node_id));
-        let faults = [load.cannot_run, load.pressure.low_memory, load.is_failing, load.is_flapping];
+        let loses_memory = has_memory && has_other_memory_format(loads, owner, *node_id);
+        let faults =
+            [load.cannot_run, loses_memory, load.pressure.low_memory, load.is_failing, load.is_flapping];
         Some((faults, !has_replica, score, *node_id))
     };
     let ranks = state.nodes.iter().filter(|(node_id, node)| is_candidate(**node_id, node)).filter_map(rank);

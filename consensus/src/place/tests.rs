@@ -15,6 +15,7 @@ const HEALTHY: NodeLoadView = NodeLoadView {
     is_failing: false,
     is_flapping: false,
     features: RuntimeFeatures::ALL,
+    memory_format: 0,
 };
 
 struct Fixture {

@@ -40,6 +40,9 @@ pub struct Load {
     /// The node can mount buckets.
     #[serde(default)]
     pub mounts_buckets: bool,
+    /// See [`NodeLoadView::memory_format`].
+    #[serde(default)]
+    pub memory_format: u32,
     /// Sandbox creation or startup has failed repeatedly on the node, or its runner is unreachable.
     #[serde(default)]
     pub is_failing: bool,
@@ -227,6 +230,7 @@ impl Peers {
             is_failing: status.load.is_failing,
             is_flapping: status.damper.is_penalized(Instant::now()),
             features: status.load.features(),
+            memory_format: status.load.memory_format,
         };
         status.iter().map(|(node_id, status)| (*node_id, view(status))).collect()
     }

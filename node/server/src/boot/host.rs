@@ -1,6 +1,8 @@
 //! Measures the host's CPU and memory usage for heartbeats.
 
+use std::collections::BTreeSet;
 use std::fs;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::PathBuf;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
@@ -18,6 +20,21 @@ static CPUS: LazyLock<u32> = LazyLock::new(|| {
     let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
     stat.lines().filter(|line| line.starts_with("cpu") && !line.starts_with("cpu ")).count().max(1) as u32
 });
+
+/// Identifies the release, which includes gVisor, and the CPU features that sandboxes see.
+pub(super) fn memory_format(allowed_features: &[String]) -> u32 {
+    let cpuinfo = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+    let features: BTreeSet<&str> = match allowed_features {
+        [] => {
+            let line = cpuinfo.lines().find(|line| line.starts_with("flags") || line.starts_with("Features"));
+            line.unwrap_or_default().split_whitespace().collect()
+        }
+        allowed => allowed.iter().map(String::as_str).collect(),
+    };
+    let mut hasher = DefaultHasher::new();
+    (env!("CARGO_PKG_VERSION"), features).hash(&mut hasher);
+    hasher.finish() as u32
+}
 
 #[derive(Clone, Copy)]
 pub(super) struct HostSample {

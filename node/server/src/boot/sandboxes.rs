@@ -171,6 +171,7 @@ fn unpack_base(
 
 fn load_reporter(runner: RunnerHandle, config: &Config) -> Box<dyn Fn() -> Load + Send + Sync> {
     let (runtime, sampler) = (config.runtime.kind, host::HostSampler::new(config.memory_cgroup_link()));
+    let memory_format = host::memory_format(&config.runtime.gvisor_cpu_features);
     Box::new(move || {
         let status = runner.status();
         let counts = status.counts;
@@ -182,6 +183,7 @@ fn load_reporter(runner: RunnerHandle, config: &Config) -> Box<dyn Fn() -> Load 
             cannot_run: status.unready_reason().is_some(),
             uses_docker: runtime == RuntimeKind::Docker,
             mounts_buckets: runtime != RuntimeKind::Docker && buckets::is_client_installed(),
+            memory_format,
             is_failing: runner.is_failing(),
             host: sample.resources,
             clock_ms: None,

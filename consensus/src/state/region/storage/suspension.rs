@@ -184,6 +184,22 @@ mod tests {
     }
 
     #[test]
+    fn a_sandbox_resumes_only_on_a_node_that_can_restore_its_memory() {
+        let world = suspended();
+        let target = |formats: [u32; 3]| {
+            let load = |memory_format| NodeLoadView {
+                heartbeat_age_ms: Some(0),
+                memory_format,
+                ..Default::default()
+            };
+            let loads = (1..).map(NodeId).zip(formats.map(load)).collect();
+            resume_target(&world.state, &loads, sandbox_id(1), world.record(1)).map(|it| it.node_id.0)
+        };
+
+        assert_eq!([[7, 7, 7], [7, 8, 7], [7, 8, 9]].map(target), [Some(2), Some(3), None]);
+    }
+
+    #[test]
     fn a_sandbox_leaves_a_silent_node_only_if_it_could_fail_over() {
         let (mut kept, mut without_replica) = (suspended(), suspended());
         assert_eq!(target(&kept, &[2, 3]), Some(2));
