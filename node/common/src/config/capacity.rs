@@ -79,10 +79,9 @@ impl Config {
 
     /// Returns the size budget for unpacked layers.
     pub fn layers_budget_bytes(&self) -> u64 {
-        const MAX_DEFAULT_BYTES: u64 = 20 << 30;
         let fifth = || {
-            let total = fs_stats(&self.layers_dir()).map(|disk| disk.f_blocks.saturating_mul(disk.f_frsize));
-            total.map_or(MAX_DEFAULT_BYTES, |total| MAX_DEFAULT_BYTES.min(total / 5))
+            fs_stats(&self.layers_dir())
+                .map_or(u64::MAX, |disk| disk.f_blocks.saturating_mul(disk.f_frsize) / 5)
         };
         self.runtime.layers_budget_gib.map_or_else(fifth, |gib| u64::from(gib) << 30)
     }

@@ -59,7 +59,7 @@ pub struct RuntimeConfig {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub allowed_networks: Vec<String>,
     /// Budget of unpacked layers, in GiB. Above it, layers that no sandbox uses and that were idle for 15 minutes are deleted, least recently
-    /// used first. Default: 20, or a fifth of the disk that holds `layers_dir` if that is less.
+    /// used first. Default: a fifth of the disk that holds `layers_dir`.
     pub layers_budget_gib: Option<u32>,
     /// Whether to store equal files of images once, and to start sandboxes before their image has arrived from other nodes. Needs Linux 6.8 and
     /// FUSE. If false, new layers are unpacked. Default: true.
