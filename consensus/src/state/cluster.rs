@@ -9,6 +9,7 @@ use atoll_api::sandbox::Resources;
 use atoll_api::tokens::TokenHash;
 use serde::{Deserialize, Serialize};
 
+use super::change_log::ChangeLog;
 use super::outbox::Outbox;
 use super::region::{DefaultQuota, QuotaChange};
 
@@ -24,6 +25,7 @@ mod login_links;
 mod members;
 mod names;
 mod organizations;
+mod own_snapshots;
 mod public_certificate;
 mod query;
 mod regions;
@@ -53,15 +55,16 @@ pub use names::NameReservation;
 pub use organizations::{
     Collector, ORGANIZATIONS_MAX, OrganizationChange, OrganizationSettings, Suspension, UnknownOrganization,
 };
+pub use own_snapshots::OwnSnapshots;
 pub use public_certificate::{AcmeAccountRecord, AcmeCommand, PublicCertificateRecord};
 pub use registries::{REGISTRIES_PER_ORGANIZATION_MAX, RegistryRecord};
 pub use rule_sets::{RULE_SETS_PER_ORGANIZATION_MAX, RuleSetSwap, RuleSetsRecord};
 pub use secrets::{SECRETS_PER_ORGANIZATION_MAX, SecretRecord};
 pub use settings::{SettingsRecord, SettingsReport};
 pub use snapshots::{
-    ABANDONED_REASON, Activation, Listing, OwnSnapshots, SNAPSHOTS_PER_ORGANIZATION_MAX,
-    SnapshotFailureCause, SnapshotKey, SnapshotMemory, SnapshotRecord, SnapshotReport, SnapshotSource,
-    SnapshotState, TAGS_PER_SNAPSHOT_MAX, TagChange, Tags, UNLISTED_PER_ORGANIZATION_MAX, USE_RESOLUTION_MS,
+    ABANDONED_REASON, Activation, Listing, SNAPSHOTS_PER_ORGANIZATION_MAX, SnapshotFailureCause, SnapshotKey,
+    SnapshotMemory, SnapshotRecord, SnapshotReport, SnapshotSource, SnapshotState, TAGS_PER_SNAPSHOT_MAX,
+    TagChange, Tags, USE_RESOLUTION_MS,
 };
 pub use trust::{CaChange, NodeCas, Resealed, Sealed};
 pub use warm_pools::{WARM_PER_ORGANIZATION_MAX, WARM_PER_POOL_MAX, WARM_PER_REGION_MAX, WarmPoolRecord};
@@ -99,6 +102,9 @@ pub struct ClusterState {
     /// Snapshots owned by organizations.
     #[serde(default)]
     pub own_snapshots: BTreeMap<OrganizationId, OwnSnapshots>,
+    /// The recent changes of global and owned snapshots.
+    #[serde(skip)]
+    pub snapshot_changes: ChangeLog<SnapshotKey>,
     #[serde(default)]
     pub registries: BTreeMap<uuid::Uuid, RegistryRecord>,
     #[serde(default)]
@@ -478,6 +484,10 @@ pub enum ClusterCommand {
     CreateSnapshot {
         name: String,
         snapshot: Box<SnapshotRecord>,
+        /// How many listed snapshots the organization may have, and how many unlisted ones. Without it, the limits of
+        /// 0.5.0 apply.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        count_max: Option<usize>,
     },
     /// Assigns the preparation of a snapshot to a node. Accepted only for the next attempt on a snapshot that
     /// is not ready.
@@ -709,6 +719,10 @@ pub enum ClusterRejection {
     StaleAttempt { current: u64 },
     #[error("the organization already has {0} snapshots: delete some first")]
     TooManySnapshots(u64),
+    #[error(
+        "the Dockerfiles and other settings of the organization's snapshots exceed {0} MiB: delete some first"
+    )]
+    SnapshotsTooLarge(u64),
     #[error("a build can have at most {0} tags: remove some first")]
     TooManyTags(u64),
     #[error("the organization already has {0} registries: delete some first")]

@@ -12,7 +12,6 @@ use serde::{Deserialize, Serialize};
 use super::outbox::Outbox;
 
 mod apply;
-mod change_log;
 mod command;
 mod durability;
 mod index;
@@ -33,7 +32,6 @@ mod zero_as_none;
 pub(crate) mod tests;
 
 pub use atoll_api::access::Issuer;
-pub use change_log::ChangeCursor;
 pub use command::{FencePromise, Intervals, LeaseTerms, NewSandbox, RegionCommand};
 pub use durability::{
     BackupGap, LiveNodes, Loss, PendingSave, Protection, RemovalLock, RemovalRisk, RestorePointState,

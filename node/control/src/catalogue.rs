@@ -134,8 +134,8 @@ impl CatalogueHandler {
     fn snapshots(&self, caller: &Caller, prefix: &str) -> Vec<(String, SnapshotRecord)> {
         self.cluster.read(|state| {
             state
-                .snapshots_of(caller.organization_id)
-                .filter(|(name, snapshot)| name.starts_with(prefix) && snapshot.listing == Listing::Listed)
+                .snapshots_with_prefix(caller.organization_id, prefix)
+                .filter(|(_, snapshot)| snapshot.listing == Listing::Listed)
                 .map(|(name, snapshot)| (name.clone(), snapshot.clone()))
                 .collect()
         })
@@ -229,7 +229,7 @@ impl CatalogueHandler {
             )
         };
         let key = snapshot.key(&name);
-        self.propose(ClusterCommand::CreateSnapshot { name, snapshot: Box::new(snapshot) }).await?;
+        self.propose(self.cluster.read(|state| state.create_snapshot_command(name, snapshot))).await?;
         info!(snapshot = key.name, snapshot_id = %key.id, "snapshot requested");
         self.snapshot(caller, &key.name)
     }
@@ -430,6 +430,7 @@ pub(crate) fn map_rejection(rejection: ClusterRejection) -> OpError {
         | ClusterRejection::BucketNameTaken(_) => OpError::Conflict(message),
         ClusterRejection::SnapshotIs(_)
         | ClusterRejection::TooManySnapshots(_)
+        | ClusterRejection::SnapshotsTooLarge(_)
         | ClusterRejection::TooManyTags(_)
         | ClusterRejection::TooManyRegistries(_)
         | ClusterRejection::TooManySecrets(_)

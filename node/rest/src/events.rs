@@ -12,8 +12,9 @@ use std::time::{Duration, Instant};
 use atoll_api::ids::{RegionName, SandboxId, SnapshotId};
 use atoll_api::sandbox::{Desired, Phase};
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
+use atoll_consensus::state::change_log::ChangeCursor;
 use atoll_consensus::state::cluster::{ClusterState, Listing, SnapshotRecord};
-use atoll_consensus::state::region::{ChangeCursor, RegionState};
+use atoll_consensus::state::region::RegionState;
 use atoll_ops::SandboxView;
 use atoll_ops::builds::build_of;
 use atoll_ops::public_state::state_of;
@@ -33,8 +34,13 @@ struct PublishedSandboxes {
     seen: ChangeCursor,
 }
 
-/// The snapshots as last published, by id, with their names.
-type PublishedSnapshots = HashMap<SnapshotId, Arc<(String, SnapshotRecord)>>;
+/// The snapshots as last published.
+struct PublishedSnapshots {
+    by_id: NamedSnapshots,
+    seen: ChangeCursor,
+}
+
+type NamedSnapshots = HashMap<SnapshotId, Arc<(String, SnapshotRecord)>>;
 
 /// How long to keep diffing after the last subscriber leaves. Clients reconnect often, and starting over
 /// requires a full scan.
@@ -62,10 +68,8 @@ pub fn publish_snapshots(
     cancel: CancellationToken,
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        publish([cluster.changes()], events, cancel, |published: Option<PublishedSnapshots>| {
-            diff_snapshots(&cluster, published.as_ref())
-        })
-        .await;
+        let diff = |published| cluster.read(|state| diff_snapshots(state, published));
+        publish([cluster.changes()], events, cancel, diff).await;
     })
 }
 
@@ -207,26 +211,32 @@ fn sandbox_event(
 
 /// Unlisted snapshots are not published.
 fn diff_snapshots(
-    cluster: &ClusterGroup,
-    published: Option<&PublishedSnapshots>,
+    state: &ClusterState,
+    published: Option<PublishedSnapshots>,
 ) -> (PublishedSnapshots, Vec<Event>) {
-    let current: PublishedSnapshots = cluster.read(|state| {
-        let listed = state.all_snapshots().filter(|(_, snapshot)| snapshot.listing == Listing::Listed);
-        let unchanged = |name: &str, snapshot: &SnapshotRecord| {
-            let published = published.and_then(|published| published.get(&snapshot.id));
-            published.filter(|published| published.0 == name && published.1 == *snapshot).cloned()
-        };
-        let to_entry = |(name, snapshot): (&String, &SnapshotRecord)| {
-            let arc = unchanged(name, snapshot).unwrap_or_else(|| Arc::new((name.clone(), snapshot.clone())));
-            (snapshot.id, arc)
-        };
-        listed.map(to_entry).collect()
-    });
-    let new_events = published.map_or_else(Vec::new, |published| snapshot_events(published, &current));
-    (current, new_events.into_iter().map(Event::Snapshot).collect())
+    let listed = |(name, snapshot): (&String, &SnapshotRecord)| {
+        (snapshot.listing == Listing::Listed)
+            .then(|| (snapshot.id, Arc::new((name.clone(), snapshot.clone()))))
+    };
+    let (all, seen) =
+        (|| state.all_snapshots().filter_map(listed).collect(), state.snapshot_changes.cursor());
+    let Some(PublishedSnapshots { mut by_id, seen: before }) = published else {
+        return (PublishedSnapshots { by_id: all(), seen }, Vec::new());
+    };
+    let (old, new): (NamedSnapshots, NamedSnapshots) = match state.snapshot_changes.since(&before) {
+        Some(keys) => {
+            let keys: BTreeSet<_> = keys.collect();
+            let old = keys.iter().filter_map(|key| by_id.remove_entry(&key.id)).collect();
+            (old, keys.iter().filter_map(|key| listed((&key.name, state.snapshot_by_key(key)?))).collect())
+        }
+        None => (std::mem::take(&mut by_id), all()),
+    };
+    let new_events = snapshot_events(&old, &new).into_iter().map(Event::Snapshot).collect();
+    by_id.extend(new);
+    (PublishedSnapshots { by_id, seen }, new_events)
 }
 
-fn snapshot_events(before: &PublishedSnapshots, current: &PublishedSnapshots) -> Vec<SnapshotEvent> {
+fn snapshot_events(before: &NamedSnapshots, current: &NamedSnapshots) -> Vec<SnapshotEvent> {
     let mut new_events = Vec::new();
     for (id, snapshot) in current {
         match before.get(id).map(|published| snapshot_state(&published.1.state)) {
@@ -257,9 +267,9 @@ mod tests {
             let base = SnapshotRecord::preloaded(SnapshotId(uuid::Uuid::nil()), "a".into(), resources, 1);
             Arc::new(("s".to_owned(), SnapshotRecord { state, ..base }))
         };
-        let none = PublishedSnapshots::new();
-        let pulling = PublishedSnapshots::from([(SnapshotId(uuid::Uuid::nil()), snapshot(State::Pulling))]);
-        let active = PublishedSnapshots::from([(SnapshotId(uuid::Uuid::nil()), snapshot(State::Active))]);
+        let none = NamedSnapshots::new();
+        let pulling = NamedSnapshots::from([(SnapshotId(uuid::Uuid::nil()), snapshot(State::Pulling))]);
+        let active = NamedSnapshots::from([(SnapshotId(uuid::Uuid::nil()), snapshot(State::Active))]);
 
         let diff = |before, current| snapshot_events(before, current);
         assert!(matches!(diff(&none, &pulling)[..], [SnapshotEvent::Created(_)]));

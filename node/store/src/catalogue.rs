@@ -125,9 +125,11 @@ impl Catalogue {
     fn start_jobs(self: &Arc<Self>, jobs: &mut Jobs) {
         let active = jobs.active();
         let tasks = self.cluster.read(|cluster| {
-            self.region.read(|region| plan::tasks(self.me, &self.home, cluster, region, &active))
+            self.region.read(|region| {
+                plan::tasks(self.me, &self.home, cluster, region, &active, MAX_CONCURRENT_JOBS)
+            })
         });
-        for task in tasks.into_iter().take(MAX_CONCURRENT_JOBS.saturating_sub(active.len())) {
+        for task in tasks {
             let abandon = CancellationToken::new();
             let handle = jobs.set.spawn(self.clone().run_job(task.clone(), abandon.clone()));
             jobs.running.insert(handle.id(), Job { task, handle, abandon, awaited_at: Instant::now() });

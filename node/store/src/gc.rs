@@ -1,13 +1,16 @@
 //! Keeps this node's store within its budget and its name records up to date. Each round does bounded work; the next
 //! one covers what it missed.
 
+mod cached_builds;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use atoll_api::ids::{ImageRef, OrganizationId};
+use atoll_api::ids::{ImageRef, OrganizationId, RegionName};
+use atoll_common::clock::now_ms;
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
-use atoll_consensus::state::cluster::SnapshotRecord;
+use atoll_consensus::state::cluster::{ClusterCommand, SnapshotRecord};
 use atoll_images::store::{LOCAL_HOST, Reference, Store, StoreError};
 use atoll_reconciler::build_host::SandboxBuildHost;
 use atoll_runtime::Digest;
@@ -35,6 +38,7 @@ const BUSY_COOLDOWN_FACTOR: u32 = 10;
 const ROUNDS_PER_RECONCILE: u32 = 6;
 
 pub struct GarbageCollector {
+    pub home: RegionName,
     pub store: Store,
     pub layers: Arc<LayerCache>,
     pub peers: PeerStores,
@@ -183,20 +187,28 @@ impl GarbageCollector {
             store.retire_repositories(&abandoned, &roots)?;
             store.collect(&roots, &cached, budget_bytes)
         };
-        match tokio::task::spawn_blocking(collect).await {
-            Ok(Ok(collected)) if collected.blobs > 0 => {
-                let atoll_images::store::GcStats { blobs, bytes, remaining_bytes: left_bytes } = collected;
-                info!(blobs, bytes, left_bytes, "removed unreferenced image blobs");
+        let atoll_images::store::GcStats { blobs, bytes, remaining_bytes: left_bytes } =
+            match tokio::task::spawn_blocking(collect).await {
+                Ok(Ok(collected)) => collected,
+                Ok(Err(error)) => return warn!(%error, "cannot collect image blobs"),
+                Err(error) => return warn!(%error, "the blob garbage collection task failed"),
+            };
+        if blobs > 0 {
+            info!(blobs, bytes, left_bytes, "removed unreferenced image blobs");
+        } else if left_bytes > budget_bytes {
+            warn!(left_bytes, budget_bytes, "the images in use take more than runtime.store_budget_gib");
+        }
+        if left_bytes > budget_bytes {
+            self.evict_builds().await;
+        }
+    }
+
+    async fn evict_builds(&self) {
+        for key in self.cluster.read(|state| cached_builds::to_evict(state, &self.home, now_ms())) {
+            let evict = ClusterCommand::RemoveSnapshot { key, now_ms: Some(now_ms()) };
+            if let Err(error) = self.cluster.propose(evict).await {
+                return debug!(%error, "cannot evict a cached build; will retry");
             }
-            Ok(Ok(collected)) if collected.remaining_bytes > budget_bytes => {
-                warn!(
-                    left_bytes = collected.remaining_bytes,
-                    budget_bytes, "the images in use take more than runtime.store_budget_gib"
-                );
-            }
-            Ok(Ok(_)) => {}
-            Ok(Err(error)) => warn!(%error, "cannot collect image blobs"),
-            Err(error) => warn!(%error, "the blob garbage collection task failed"),
         }
     }
 }

@@ -80,10 +80,12 @@ impl ClusterState {
                 Ok(())
             }
             PutSnapshot { name, snapshot } => {
+                self.snapshot_changes.invalidate();
                 self.snapshots.insert(name, snapshot);
                 Ok(())
             }
             DeleteSnapshot { name } => {
+                self.snapshot_changes.invalidate();
                 self.snapshots.remove(&name);
                 Ok(())
             }
@@ -97,17 +99,21 @@ impl ClusterState {
                 self.set_warm_pool_error(pool_id, error_reason);
                 Ok(())
             }
-            CreateSnapshot { name, snapshot } => self.create_snapshot(name, *snapshot),
+            CreateSnapshot { name, snapshot, count_max } => self.create_snapshot(name, *snapshot, count_max),
             ClaimSnapshot { key, attempt, node_id, now_ms } => {
                 self.claim_snapshot(&key, attempt, node_id, now_ms)
             }
             ReportSnapshot { key, attempt, report, now_ms } => {
-                self.report_snapshot(&key, attempt, report, now_ms)
+                self.update_snapshot(&key, |snapshot| snapshot.report(attempt, report, now_ms))
             }
-            RetrySnapshot { key, attempt, now_ms } => self.retry_snapshot(&key, attempt, now_ms),
-            ActivateSnapshot { key, activation, now_ms } => self.activate_snapshot(&key, activation, now_ms),
-            TagSnapshot { key, change } => self.tag_snapshot(&key, change),
-            TouchSnapshot { key, now_ms } => self.touch_snapshot(&key, now_ms),
+            RetrySnapshot { key, attempt, now_ms } => {
+                self.update_snapshot(&key, |snapshot| snapshot.retry(attempt, now_ms))
+            }
+            ActivateSnapshot { key, activation, now_ms } => {
+                self.update_snapshot(&key, |snapshot| snapshot.activate(activation, now_ms))
+            }
+            TagSnapshot { key, change } => self.update_snapshot(&key, |snapshot| snapshot.tag(change)),
+            TouchSnapshot { key, now_ms } => self.update_snapshot(&key, |snapshot| snapshot.touch(now_ms)),
             RemoveSnapshot { key, now_ms: _ } => self.remove_snapshot(&key),
             PutRegistry { registry_id, registry } => self.put_registry(registry_id, registry),
             DeleteRegistry { registry_id, organization_id } => {

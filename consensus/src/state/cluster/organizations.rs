@@ -214,6 +214,7 @@ impl ClusterState {
         self.api_keys.retain(|_, key| is_retained(key));
         self.revoke_derived_credentials();
         self.own_snapshots.remove(&organization_id);
+        self.snapshot_changes.invalidate();
         self.rule_sets.remove(&organization_id);
         self.warm_pools.retain(|_, pool| pool.organization_id != organization_id);
         self.registries.retain(|_, registry| registry.organization_id != organization_id);

@@ -63,7 +63,12 @@ impl ClusterState {
                 "unknown organization {organization_id} has snapshots"
             );
             assert!(!own.is_empty(), "{organization_id} has an empty snapshot list");
-            for (name, snapshot) in own {
+            assert_eq!(
+                *own,
+                super::OwnSnapshots::from((**own).clone()),
+                "{organization_id} has stale indexes"
+            );
+            for (name, snapshot) in own.iter() {
                 assert_eq!(
                     snapshot.organization_id,
                     Some(*organization_id),

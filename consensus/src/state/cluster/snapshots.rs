@@ -20,12 +20,16 @@ use atoll_api::isolation::Isolation;
 use atoll_api::sandbox::{Egress, Resources};
 use serde::{Deserialize, Serialize};
 
-use super::{ApplyResult, ClusterRejection, ClusterState};
+use super::{ApplyResult, ClusterCommand, ClusterRejection, ClusterState, OwnSnapshots};
 
-/// Excludes unlisted snapshots, which are built from a sandbox's Dockerfile.
-pub const SNAPSHOTS_PER_ORGANIZATION_MAX: usize = 1_000;
-/// Beyond this limit, the least recently used unlisted snapshot is evicted.
-pub const UNLISTED_PER_ORGANIZATION_MAX: usize = 200;
+/// Listed snapshots and unlisted ones, which are built from a sandbox's Dockerfile, each have this limit. Beyond it, a
+/// listed snapshot is rejected, and an unlisted one evicts the least recently used.
+pub const SNAPSHOTS_PER_ORGANIZATION_MAX: usize = 100_000;
+/// The same for the [size of their records](SnapshotRecord::text_bytes), which every node keeps in memory.
+const TEXT_BYTES_MAX: usize = 512 << 20;
+/// The limits of commands that give none.
+const FORMER_LISTED_MAX: usize = 1_000;
+const FORMER_UNLISTED_MAX: usize = 200;
 /// Minimum interval between updates of a snapshot's last-use time.
 pub const USE_RESOLUTION_MS: u64 = 60 * 60 * 1_000;
 /// The failure message of an abandoned build.
@@ -35,9 +39,6 @@ pub const TAGS_PER_SNAPSHOT_MAX: usize = 64;
 
 /// The tags of a build of an E2B template, each with the time of its assignment.
 pub type Tags = BTreeMap<String, u64>;
-
-/// An organization's snapshots, by name.
-pub type OwnSnapshots = BTreeMap<String, SnapshotRecord>;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotRecord {
@@ -202,6 +203,10 @@ impl SnapshotState {
 
     pub fn is_in_progress(&self) -> bool {
         matches!(self, SnapshotState::Pulling | SnapshotState::Building | SnapshotState::Snapshotting)
+    }
+
+    pub fn is_unfinished(&self) -> bool {
+        *self == SnapshotState::Pending || self.is_in_progress()
     }
 
     pub fn reason(&self) -> Option<&str> {
@@ -369,13 +374,140 @@ impl SnapshotRecord {
     }
 
     /// Returns the time of last use, or of creation if the snapshot was never used.
-    fn last_used_ms(&self) -> u64 {
+    pub fn last_used_ms(&self) -> u64 {
         self.last_used_at_ms.unwrap_or(self.created_at_ms)
+    }
+
+    /// Returns the size of the texts that a user can make long.
+    pub(super) fn text_bytes(&self) -> usize {
+        let total = |texts: &[String]| texts.iter().map(String::len).sum::<usize>();
+        let source = match &self.source {
+            SnapshotSource::Build { dockerfile, context_hashes } => dockerfile.len() + total(context_hashes),
+            SnapshotSource::Given | SnapshotSource::Image { .. } | SnapshotSource::Sandbox { .. } => 0,
+        };
+        source + total(&self.entrypoint) + self.state.reason().map_or(0, str::len)
+    }
+
+    fn claim(&mut self, attempt: u64, node_id: NodeId, now_ms: u64) -> ApplyResult {
+        let is_claimable = self.state.is_unfinished();
+        if is_claimable && self.attempt == attempt && self.worker == Some(node_id) && attempt > 0 {
+            return Ok(());
+        }
+        if !is_claimable {
+            return Err(ClusterRejection::SnapshotIs(self.state.name().to_owned()));
+        }
+        if self.attempt.checked_add(1) != Some(attempt) {
+            return Err(ClusterRejection::StaleAttempt { current: self.attempt });
+        }
+        self.state = self.in_progress_state();
+        self.attempt = attempt;
+        self.worker = Some(node_id);
+        self.updated_at_ms = now_ms;
+        Ok(())
+    }
+
+    pub(super) fn report(&mut self, attempt: u64, report: SnapshotReport, now_ms: u64) -> ApplyResult {
+        if self.attempt != attempt {
+            return Err(ClusterRejection::StaleAttempt { current: self.attempt });
+        }
+        let is_repeated = match &report {
+            SnapshotReport::Ready { image, .. } => {
+                self.state == SnapshotState::Active && self.image == *image
+            }
+            SnapshotReport::Failed { reason, .. } => self.state.reason() == Some(reason),
+        };
+        if is_repeated {
+            return Ok(());
+        }
+        if !self.state.is_in_progress() {
+            return Err(ClusterRejection::SnapshotIs(self.state.name().to_owned()));
+        }
+        match report {
+            SnapshotReport::Ready { image, size_bytes, user, entrypoint, architecture } => {
+                self.architecture = architecture;
+                self.state = SnapshotState::Active;
+                self.image = image;
+                self.size_bytes = Some(size_bytes);
+                if self.default_user.is_empty() {
+                    self.default_user = user;
+                }
+                if self.entrypoint.is_empty() {
+                    self.entrypoint = entrypoint;
+                }
+            }
+            SnapshotReport::Failed { reason, cause } => {
+                self.state = self.failed_state(reason);
+                self.reported_cause = cause;
+            }
+        }
+        self.updated_at_ms = now_ms;
+        Ok(())
+    }
+
+    pub(super) fn retry(&mut self, attempt: u64, now_ms: u64) -> ApplyResult {
+        if self.state == SnapshotState::Pending && self.attempt == attempt {
+            return Ok(());
+        }
+        if self.attempt != attempt {
+            return Err(ClusterRejection::StaleAttempt { current: self.attempt });
+        }
+        if self.state.reason().is_none() {
+            return Err(ClusterRejection::SnapshotIs(self.state.name().to_owned()));
+        }
+        self.state = SnapshotState::Pending;
+        self.attempts_before = attempt;
+        self.updated_at_ms = now_ms;
+        Ok(())
+    }
+
+    pub(super) fn activate(&mut self, activation: Activation, now_ms: u64) -> ApplyResult {
+        let target = match activation {
+            Activation::Active => SnapshotState::Active,
+            Activation::Inactive => SnapshotState::Inactive,
+        };
+        if self.state == target {
+            return Ok(());
+        }
+        if !matches!(self.state, SnapshotState::Active | SnapshotState::Inactive) {
+            return Err(ClusterRejection::SnapshotIs(self.state.name().to_owned()));
+        }
+        self.state = target;
+        self.updated_at_ms = now_ms;
+        Ok(())
+    }
+
+    pub(super) fn touch(&mut self, now_ms: u64) -> ApplyResult {
+        if self.should_record_use(now_ms) {
+            self.last_used_at_ms = Some(now_ms);
+        }
+        Ok(())
+    }
+
+    pub(super) fn tag(&mut self, change: TagChange) -> ApplyResult {
+        let mut tags = self.tags.clone().unwrap_or(change.implied);
+        tags.extend(change.assign);
+        tags.retain(|tag, _| !change.remove.contains(tag));
+        if tags.len() > TAGS_PER_SNAPSHOT_MAX {
+            return Err(ClusterRejection::TooManyTags(TAGS_PER_SNAPSHOT_MAX as u64));
+        }
+        self.tags = Some(tags);
+        Ok(())
     }
 }
 
 impl ClusterState {
-    pub(super) fn create_snapshot(&mut self, name: String, snapshot: SnapshotRecord) -> ApplyResult {
+    /// Returns the command that creates a snapshot, with the highest limit that all nodes understand.
+    pub fn create_snapshot_command(&self, name: String, snapshot: SnapshotRecord) -> ClusterCommand {
+        let count_max = self.is_upgraded().then_some(SNAPSHOTS_PER_ORGANIZATION_MAX);
+        ClusterCommand::CreateSnapshot { name, snapshot: Box::new(snapshot), count_max }
+    }
+
+    pub(super) fn create_snapshot(
+        &mut self,
+        name: String,
+        snapshot: SnapshotRecord,
+        count_max: Option<usize>,
+    ) -> ApplyResult {
         let Some(organization_id) = snapshot.organization_id else {
             return Err(ClusterRejection::NotFound);
         };
@@ -391,20 +523,14 @@ impl ClusterState {
             }
             None => {}
         }
-        let count = |listing| own.map_or(0, |own| own.values().filter(|s| s.listing == listing).count());
-        match snapshot.listing {
-            Listing::Listed if count(Listing::Listed) >= SNAPSHOTS_PER_ORGANIZATION_MAX => {
-                return Err(ClusterRejection::TooManySnapshots(SNAPSHOTS_PER_ORGANIZATION_MAX as u64));
-            }
-            Listing::Unlisted if count(Listing::Unlisted) >= UNLISTED_PER_ORGANIZATION_MAX => {
-                let oldest = own.and_then(least_used_unlisted);
-                let oldest =
-                    oldest.ok_or(ClusterRejection::TooManySnapshots(UNLISTED_PER_ORGANIZATION_MAX as u64))?;
-                self.remove_own_snapshot(organization_id, &oldest);
-            }
-            Listing::Listed | Listing::Unlisted => {}
+        let evicted = own.map_or(Ok(Vec::new()), |own| evictions(own, &snapshot, count_max))?;
+        let own = self.own_snapshots.entry(organization_id).or_default();
+        for name in evicted {
+            self.snapshot_changes.push(own[&name].key(&name));
+            own.remove(&name);
         }
-        self.own_snapshots.entry(organization_id).or_default().insert(name, snapshot);
+        self.snapshot_changes.push(snapshot.key(&name));
+        own.insert(name, snapshot);
         Ok(())
     }
 
@@ -418,131 +544,13 @@ impl ClusterState {
         if !self.nodes.contains_key(&node_id) {
             return Err(ClusterRejection::NodeUnknown);
         }
-        let snapshot = self.snapshot_mut(key)?;
-        let is_claimable = snapshot.state == SnapshotState::Pending || snapshot.state.is_in_progress();
-        if is_claimable && snapshot.attempt == attempt && snapshot.worker == Some(node_id) && attempt > 0 {
-            return Ok(());
-        }
-        if !is_claimable {
-            return Err(ClusterRejection::SnapshotIs(snapshot.state.name().to_owned()));
-        }
-        if snapshot.attempt.checked_add(1) != Some(attempt) {
-            return Err(ClusterRejection::StaleAttempt { current: snapshot.attempt });
-        }
-        snapshot.state = snapshot.in_progress_state();
-        snapshot.attempt = attempt;
-        snapshot.worker = Some(node_id);
-        snapshot.updated_at_ms = now_ms;
-        Ok(())
-    }
-
-    pub(super) fn report_snapshot(
-        &mut self,
-        key: &SnapshotKey,
-        attempt: u64,
-        report: SnapshotReport,
-        now_ms: u64,
-    ) -> ApplyResult {
-        let snapshot = self.snapshot_mut(key)?;
-        if snapshot.attempt != attempt {
-            return Err(ClusterRejection::StaleAttempt { current: snapshot.attempt });
-        }
-        let is_repeated = match &report {
-            SnapshotReport::Ready { image, .. } => {
-                snapshot.state == SnapshotState::Active && snapshot.image == *image
-            }
-            SnapshotReport::Failed { reason, .. } => snapshot.state.reason() == Some(reason),
-        };
-        if is_repeated {
-            return Ok(());
-        }
-        if !snapshot.state.is_in_progress() {
-            return Err(ClusterRejection::SnapshotIs(snapshot.state.name().to_owned()));
-        }
-        match report {
-            SnapshotReport::Ready { image, size_bytes, user, entrypoint, architecture } => {
-                snapshot.architecture = architecture;
-                snapshot.state = SnapshotState::Active;
-                snapshot.image = image;
-                snapshot.size_bytes = Some(size_bytes);
-                if snapshot.default_user.is_empty() {
-                    snapshot.default_user = user;
-                }
-                if snapshot.entrypoint.is_empty() {
-                    snapshot.entrypoint = entrypoint;
-                }
-            }
-            SnapshotReport::Failed { reason, cause } => {
-                snapshot.state = snapshot.failed_state(reason);
-                snapshot.reported_cause = cause;
-            }
-        }
-        snapshot.updated_at_ms = now_ms;
-        Ok(())
-    }
-
-    pub(super) fn retry_snapshot(&mut self, key: &SnapshotKey, attempt: u64, now_ms: u64) -> ApplyResult {
-        let snapshot = self.snapshot_mut(key)?;
-        if snapshot.state == SnapshotState::Pending && snapshot.attempt == attempt {
-            return Ok(());
-        }
-        if snapshot.attempt != attempt {
-            return Err(ClusterRejection::StaleAttempt { current: snapshot.attempt });
-        }
-        if snapshot.state.reason().is_none() {
-            return Err(ClusterRejection::SnapshotIs(snapshot.state.name().to_owned()));
-        }
-        snapshot.state = SnapshotState::Pending;
-        snapshot.attempts_before = attempt;
-        snapshot.updated_at_ms = now_ms;
-        Ok(())
-    }
-
-    pub(super) fn activate_snapshot(
-        &mut self,
-        key: &SnapshotKey,
-        activation: Activation,
-        now_ms: u64,
-    ) -> ApplyResult {
-        let snapshot = self.snapshot_mut(key)?;
-        let target = match activation {
-            Activation::Active => SnapshotState::Active,
-            Activation::Inactive => SnapshotState::Inactive,
-        };
-        if snapshot.state == target {
-            return Ok(());
-        }
-        if !matches!(snapshot.state, SnapshotState::Active | SnapshotState::Inactive) {
-            return Err(ClusterRejection::SnapshotIs(snapshot.state.name().to_owned()));
-        }
-        snapshot.state = target;
-        snapshot.updated_at_ms = now_ms;
-        Ok(())
-    }
-
-    pub(super) fn touch_snapshot(&mut self, key: &SnapshotKey, now_ms: u64) -> ApplyResult {
-        let snapshot = self.snapshot_mut(key)?;
-        if snapshot.should_record_use(now_ms) {
-            snapshot.last_used_at_ms = Some(now_ms);
-        }
-        Ok(())
-    }
-
-    pub(super) fn tag_snapshot(&mut self, key: &SnapshotKey, change: TagChange) -> ApplyResult {
-        let snapshot = self.snapshot_mut(key)?;
-        let mut tags = snapshot.tags.clone().unwrap_or(change.implied);
-        tags.extend(change.assign);
-        tags.retain(|tag, _| !change.remove.contains(tag));
-        if tags.len() > TAGS_PER_SNAPSHOT_MAX {
-            return Err(ClusterRejection::TooManyTags(TAGS_PER_SNAPSHOT_MAX as u64));
-        }
-        snapshot.tags = Some(tags);
-        Ok(())
+        self.update_snapshot(key, |snapshot| snapshot.claim(attempt, node_id, now_ms))
     }
 
     /// Deletes the snapshot, if it exists.
     pub(super) fn remove_snapshot(&mut self, key: &SnapshotKey) -> ApplyResult {
-        if self.snapshot_mut(key).is_ok() {
+        if self.snapshot_by_key(key).is_some() {
+            self.snapshot_changes.push(key.clone());
             match key.organization_id {
                 Some(organization_id) => self.remove_own_snapshot(organization_id, &key.name),
                 None => {
@@ -562,13 +570,18 @@ impl ClusterState {
         }
     }
 
-    fn snapshot_mut(&mut self, key: &SnapshotKey) -> Result<&mut SnapshotRecord, ClusterRejection> {
-        let all = match key.organization_id {
-            Some(organization_id) => self.own_snapshots.get_mut(&organization_id),
-            None => Some(&mut self.snapshots),
+    pub(super) fn update_snapshot(
+        &mut self,
+        key: &SnapshotKey,
+        change: impl FnOnce(&mut SnapshotRecord) -> ApplyResult,
+    ) -> ApplyResult {
+        self.snapshot_by_key(key).ok_or(ClusterRejection::NotFound)?;
+        self.snapshot_changes.push(key.clone());
+        let result = match key.organization_id {
+            Some(id) => self.own_snapshots.get_mut(&id).and_then(|own| own.update(&key.name, change)),
+            None => self.snapshots.get_mut(&key.name).map(change),
         };
-        let found = all.and_then(|all| all.get_mut(&key.name));
-        found.filter(|snapshot| snapshot.id == key.id).ok_or(ClusterRejection::NotFound)
+        result.ok_or(ClusterRejection::NotFound)?
     }
 
     /// Looks up a snapshot by name, preferring the organization's own over a global one.
@@ -583,13 +596,29 @@ impl ClusterState {
         organization_id: OrganizationId,
         name_or_id: &str,
     ) -> Option<(&String, &SnapshotRecord)> {
-        let own = self.own_snapshots.get(&organization_id);
-        let all = || own.into_iter().chain([&self.snapshots]);
-        if let Some(found) = all().find_map(|all| all.get_key_value(name_or_id)) {
-            return Some(found);
-        }
-        let id = SnapshotId(name_or_id.parse().ok()?);
-        all().find_map(|all| all.iter().find(|(_, snapshot)| snapshot.id == id))
+        self.visible_snapshots(organization_id).find_map(|all| all.get_key_value(name_or_id)).or_else(|| {
+            let id = SnapshotId(name_or_id.parse().ok()?);
+            let own = self.own_snapshots.get(&organization_id).and_then(|own| own.by_id(id));
+            own.or_else(|| self.snapshots.iter().find(|(_, snapshot)| snapshot.id == id))
+        })
+    }
+
+    fn visible_snapshots(
+        &self,
+        organization_id: OrganizationId,
+    ) -> impl Iterator<Item = &BTreeMap<String, SnapshotRecord>> {
+        self.own_snapshots.get(&organization_id).map(|own| &**own).into_iter().chain([&self.snapshots])
+    }
+
+    /// Like [`ClusterState::snapshots_of`], but only those whose names start with `prefix`.
+    pub fn snapshots_with_prefix<'a>(
+        &'a self,
+        organization_id: OrganizationId,
+        prefix: &'a str,
+    ) -> impl Iterator<Item = (&'a String, &'a SnapshotRecord)> {
+        self.visible_snapshots(organization_id).flat_map(move |all| {
+            all.range(prefix.to_owned()..).take_while(move |(name, _)| name.starts_with(prefix))
+        })
     }
 
     /// Returns the organization's snapshots and the global ones, including unlisted snapshots.
@@ -597,29 +626,45 @@ impl ClusterState {
         &self,
         organization_id: OrganizationId,
     ) -> impl Iterator<Item = (&String, &SnapshotRecord)> {
-        self.own_snapshots.get(&organization_id).into_iter().chain([&self.snapshots]).flatten()
+        self.visible_snapshots(organization_id).flatten()
     }
 
     pub fn all_snapshots(&self) -> impl Iterator<Item = (&String, &SnapshotRecord)> {
-        self.own_snapshots.values().chain([&self.snapshots]).flatten()
+        self.own_snapshots.values().flat_map(|own| own.iter()).chain(&self.snapshots)
     }
 
     pub fn snapshot_by_key(&self, key: &SnapshotKey) -> Option<&SnapshotRecord> {
         let all = match key.organization_id {
-            Some(organization_id) => self.own_snapshots.get(&organization_id)?,
+            Some(organization_id) => &**self.own_snapshots.get(&organization_id)?,
             None => &self.snapshots,
         };
         all.get(&key.name).filter(|snapshot| snapshot.id == key.id)
     }
 }
 
-/// Returns the eviction candidate. Unfinished snapshots are skipped, because sandboxes are waiting for them.
-fn least_used_unlisted(own: &OwnSnapshots) -> Option<String> {
-    let is_evictable = |(_, snapshot): &(&String, &SnapshotRecord)| {
-        snapshot.listing == Listing::Unlisted
-            && !snapshot.state.is_in_progress()
-            && snapshot.state != SnapshotState::Pending
+/// Returns the cached builds that must make room for a new snapshot. Unfinished builds stay, because sandboxes are
+/// waiting for them.
+fn evictions(
+    own: &OwnSnapshots,
+    new: &SnapshotRecord,
+    count_max: Option<usize>,
+) -> Result<Vec<String>, ClusterRejection> {
+    let (count_max, bytes_max) = match (count_max, new.listing) {
+        (Some(count_max), _) => (count_max, TEXT_BYTES_MAX),
+        (None, Listing::Listed) => (FORMER_LISTED_MAX, usize::MAX),
+        (None, Listing::Unlisted) => (FORMER_UNLISTED_MAX, usize::MAX),
     };
-    let oldest = own.iter().filter(is_evictable).min_by_key(|(name, s)| (s.last_used_ms(), (*name).clone()));
-    oldest.map(|(name, _)| name.clone())
+    let (usage, mut evicted) = (own.usage(new.listing), Vec::new());
+    let mut bytes = usage.text_bytes + new.text_bytes();
+    let mut candidates = (new.listing == Listing::Unlisted).then(|| own.cached()).into_iter().flatten();
+    loop {
+        let rejection = match usage.count - evicted.len() >= count_max {
+            true => ClusterRejection::TooManySnapshots(count_max as u64),
+            false if bytes > bytes_max => ClusterRejection::SnapshotsTooLarge(bytes_max as u64 >> 20),
+            false => return Ok(evicted),
+        };
+        let (name, oldest) = candidates.next().ok_or(rejection)?;
+        bytes -= oldest.text_bytes();
+        evicted.push(name.clone());
+    }
 }

@@ -232,7 +232,7 @@ impl ClusterState {
     pub(super) fn snapshot_before(&self, command: &ClusterCommand) -> Option<SnapshotBefore> {
         use ClusterCommand::*;
         let (key, now_ms) = match command {
-            CreateSnapshot { name, snapshot } => (snapshot.key(name), snapshot.created_at_ms),
+            CreateSnapshot { name, snapshot, .. } => (snapshot.key(name), snapshot.created_at_ms),
             RemoveSnapshot { key, now_ms } => (key.clone(), now_ms.unwrap_or_default()),
             ClaimSnapshot { key, now_ms, .. }
             | ReportSnapshot { key, now_ms, .. }

@@ -8,7 +8,6 @@ use atoll_api::sandbox::{Desired, Resources};
 use atoll_api::tokens::TokenHash;
 use serde::{Deserialize, Serialize};
 
-use super::change_log::ChangeLog;
 use super::query::Cursor;
 use super::sandbox::stage::SandboxBefore;
 use super::scheduling::queue::expiry_of;
@@ -17,6 +16,7 @@ use super::storage::history_size::HistoryUsage;
 use super::usage::footprint::{Footprint, stored_bytes};
 use super::usage::itemized::DeletedItems;
 use super::{Issuer, PreviewTokenRecord, RegionState, SandboxRecord, SshTokenRecord};
+use crate::state::change_log::{ChangeCursor, ChangeLog};
 
 /// Resources that are reserved on a node, for one sandbox or for all, or that an organization uses.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -124,7 +124,7 @@ pub(super) struct Index {
     pub(super) deleted_items: DeletedItems,
     /// Previous states of the sandboxes changed by the current command. Empty between commands.
     pub(super) previous_states: BTreeMap<SandboxId, SandboxBefore>,
-    pub(super) changes: ChangeLog,
+    pub(super) changes: ChangeLog<SandboxId>,
 }
 
 /// Maps a record to the sandboxes that were forked from it, are linked to it or mount it. Empty sets are
@@ -387,4 +387,15 @@ fn request_of(record: &SandboxRecord) -> Option<(OrganizationId, TokenHash)> {
 fn scheduled_deletion(sandbox_id: SandboxId, record: &SandboxRecord) -> Option<(u64, SandboxId)> {
     let destroy_at_ms = record.destroy_at_ms.filter(|_| record.desired != Desired::Deleted)?;
     Some((destroy_at_ms, sandbox_id))
+}
+
+impl RegionState {
+    pub fn change_cursor(&self) -> ChangeCursor {
+        self.index.changes.cursor()
+    }
+
+    /// Returns the sandboxes that have changed. See [`ChangeLog::since`].
+    pub fn changed_since(&self, cursor: &ChangeCursor) -> Option<impl Iterator<Item = SandboxId>> {
+        Some(self.index.changes.since(cursor)?.copied())
+    }
 }

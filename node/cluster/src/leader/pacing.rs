@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use atoll_common::config::Timing;
-use atoll_consensus::state::region::ChangeCursor;
+use atoll_consensus::state::change_log::ChangeCursor;
 use atoll_consensus::version::MIN_COMMAND_VERSION;
 use atoll_consensus::{Consensus, RegionGroup};
 use futures_util::future::BoxFuture;

@@ -67,7 +67,7 @@ impl RegionHandler {
         let pending = SnapshotRecord::pending(id, organization_id, source, DEFAULT_RESOURCES, now_ms());
         let snapshot =
             SnapshotRecord { listing: Listing::Unlisted, made_in: Some(self.region.clone()), ..pending };
-        ClusterCommand::CreateSnapshot { name: name.to_owned(), snapshot: Box::new(snapshot) }
+        self.cluster.read(|state| state.create_snapshot_command(name.to_owned(), snapshot))
     }
 }
 

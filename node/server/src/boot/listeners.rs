@@ -327,6 +327,7 @@ fn registry(
         tasks: tasks.tracker.clone(),
     });
     let collector = GarbageCollector {
+        home: config.region.clone(),
         store: store.clone(),
         layers: sandboxes.layers.clone(),
         peers: peer_stores.clone(),

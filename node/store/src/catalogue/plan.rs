@@ -8,9 +8,7 @@ use std::collections::BTreeMap;
 use atoll_api::ids::{NodeId, RegionName, SnapshotId};
 use atoll_api::isolation::Isolation;
 use atoll_consensus::architecture;
-use atoll_consensus::state::cluster::{
-    ClusterState, Listing, SnapshotKey, SnapshotRecord, SnapshotSource, SnapshotState,
-};
+use atoll_consensus::state::cluster::{ClusterState, Listing, SnapshotKey, SnapshotRecord, SnapshotSource};
 use atoll_consensus::state::region::{NodeHealth, RegionState, SandboxRecord};
 
 /// The attempts running on this node, by snapshot ID.
@@ -25,31 +23,35 @@ pub struct Task {
     pub source: SnapshotSource,
 }
 
-/// Returns the tasks that this node should start now.
+/// Returns the tasks that this node should start now. Each organization's are in the order of their creation, and
+/// organizations take turns, so that a long queue delays no other.
 pub fn tasks(
     me: NodeId,
     home: &RegionName,
     cluster: &ClusterState,
     region: &RegionState,
     active_attempts: &ActiveAttempts,
+    jobs_max: usize,
 ) -> Vec<Task> {
-    let workers = workers(region);
-    let local_task = |(name, snapshot): (&String, &SnapshotRecord)| {
-        let is_home = snapshot.made_in.as_ref() == Some(home);
-        let isolation =
-            || snapshot.organization_id.map(|id| cluster.default_isolation_for(id)).unwrap_or_default();
-        let starts_here = is_home
-            && is_open(snapshot)
-            && !active_attempts.contains_key(&snapshot.id)
-            && should_start(me, snapshot, &offering(region, &workers, isolation()), region);
-        starts_here.then(|| Task {
-            key: snapshot.key(name),
-            attempt: snapshot.attempt.saturating_add(1),
-            tries: snapshot.attempt.saturating_add(1).saturating_sub(snapshot.attempts_before),
-            source: snapshot.source.clone(),
-        })
+    let (workers, mut queue) = (workers(region), Vec::new());
+    let is_active = |snapshot: &SnapshotRecord| active_attempts.contains_key(&snapshot.id);
+    for (organization_id, own) in &cluster.own_snapshots {
+        let workers = offering(region, &workers, cluster.default_isolation_for(*organization_id));
+        let assigned = own.unfinished().filter(|(_, snapshot)| {
+            is_active(snapshot)
+                || snapshot.made_in.as_ref() == Some(home) && should_start(me, snapshot, &workers, region)
+        });
+        queue.extend(assigned.take(jobs_max).enumerate().filter(|(_, (_, it))| !is_active(it)));
+    }
+    queue.sort_by_key(|(turn, (_, snapshot))| (*turn, snapshot.created_at_ms));
+    queue.truncate(jobs_max.saturating_sub(active_attempts.len()));
+    let task = |(_, (name, snapshot)): (usize, (&String, &SnapshotRecord))| Task {
+        key: snapshot.key(name),
+        attempt: snapshot.attempt.saturating_add(1),
+        tries: snapshot.attempt.saturating_add(1).saturating_sub(snapshot.attempts_before),
+        source: snapshot.source.clone(),
     };
-    cluster.all_snapshots().filter_map(local_task).collect()
+    queue.into_iter().map(task).collect()
 }
 
 /// Whether this attempt is still wanted: this node has claimed it, or may still do so.
@@ -57,12 +59,8 @@ pub fn is_wanted(me: NodeId, snapshot: Option<&SnapshotRecord>, attempt: u64) ->
     snapshot.is_some_and(|snapshot| {
         let is_claimed = snapshot.attempt == attempt && snapshot.worker == Some(me);
         let may_be_claimed = snapshot.attempt.checked_add(1) == Some(attempt);
-        is_claimed || (may_be_claimed && is_open(snapshot))
+        is_claimed || (may_be_claimed && snapshot.state.is_unfinished())
     })
-}
-
-fn is_open(snapshot: &SnapshotRecord) -> bool {
-    snapshot.state == SnapshotState::Pending || snapshot.state.is_in_progress()
 }
 
 /// Returns whether the snapshot has a waiter in this region. A listed snapshot always counts as awaited,
@@ -154,6 +152,7 @@ mod tests {
 
     use atoll_api::ids::OrganizationId;
     use atoll_api::sandbox::Resources;
+    use atoll_consensus::state::cluster::SnapshotState;
     use atoll_consensus::state::region::RegionNode;
 
     use super::*;
@@ -211,7 +210,7 @@ mod tests {
     }
 
     fn assigned(me: u64, cluster: &ClusterState, region: &RegionState) -> Vec<(u128, u64)> {
-        let tasks = tasks(NodeId(me), &eu(), cluster, region, &ActiveAttempts::new());
+        let tasks = tasks(NodeId(me), &eu(), cluster, region, &ActiveAttempts::new(), 100);
         tasks.iter().map(|task| (task.key.id.0.as_u128(), task.attempt)).collect()
     }
 
@@ -229,8 +228,26 @@ mod tests {
         let all: BTreeSet<u128> = shares.iter().flatten().map(|(id, _)| *id).collect();
         assert_eq!((all.len(), shares.iter().flatten().count()), (60, 60));
         assert_eq!(assigned(1, &cluster, &self::region(&[Cordoned, Down])).len(), 60);
-        let us = tasks(NodeId(1), &"us".parse().unwrap(), &cluster, &region, &ActiveAttempts::new());
+        let us = tasks(NodeId(1), &"us".parse().unwrap(), &cluster, &region, &ActiveAttempts::new(), 100);
         assert!(us.is_empty(), "the snapshots belong to another region");
+    }
+
+    #[test]
+    fn organizations_take_turns_and_their_oldest_snapshots_go_first() {
+        let of = |organization: u128, n: u128| SnapshotRecord {
+            organization_id: Some(OrganizationId(uuid::Uuid::from_u128(organization))),
+            created_at_ms: n as u64,
+            ..snapshot(n)
+        };
+        let (cluster, region) = (cluster((8..20).map(|n| of(1, n)).chain([of(2, 99)])), region(&[Ready]));
+        let next = |active: &[u128]| {
+            let active = active.iter().map(|n| (snapshot(*n).id, 1)).collect();
+            Vec::from_iter(
+                tasks(NodeId(1), &eu(), &cluster, &region, &active, 3).iter().map(|it| it.key.id.0.as_u128()),
+            )
+        };
+
+        assert_eq!([next(&[]), next(&[8, 9]), next(&[8, 9, 10])], [vec![8, 99, 9], vec![99], vec![]]);
     }
 
     #[test]
@@ -291,7 +308,7 @@ mod tests {
         assert_eq!(assigned(1, &cluster, &region), [(1, 2)]);
         assert!(assigned(2, &cluster, &region).is_empty());
         let active_attempts = ActiveAttempts::from([(in_progress.id, 1)]);
-        assert!(tasks(NodeId(1), &eu(), &cluster, &region, &active_attempts).is_empty());
+        assert!(tasks(NodeId(1), &eu(), &cluster, &region, &active_attempts, 100).is_empty());
     }
 
     #[test]

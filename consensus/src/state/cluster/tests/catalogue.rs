@@ -34,7 +34,7 @@ fn build() -> SnapshotSource {
 fn create(key: &SnapshotKey, source: SnapshotSource) -> ClusterCommand {
     let organization_id = key.organization_id.unwrap();
     let snapshot = SnapshotRecord::pending(key.id, organization_id, source, RESOURCES, NOW_MS);
-    ClusterCommand::CreateSnapshot { name: key.name.clone(), snapshot: Box::new(snapshot) }
+    ClusterCommand::CreateSnapshot { name: key.name.clone(), snapshot: Box::new(snapshot), count_max: None }
 }
 
 fn claim(key: &SnapshotKey, attempt: u64, node_id: NodeId) -> ClusterCommand {
@@ -141,10 +141,12 @@ fn non_member_cannot_claim() {
 fn user_settings_override_image_defaults() {
     let mut world = catalogue();
     let key = key("a", 1);
-    let ClusterCommand::CreateSnapshot { name, mut snapshot } = create(&key, image()) else { unreachable!() };
+    let ClusterCommand::CreateSnapshot { name, mut snapshot, count_max } = create(&key, image()) else {
+        unreachable!()
+    };
     snapshot.entrypoint = vec!["sleep".into()];
     snapshot.default_user = "daytona".into();
-    world.accept(ClusterCommand::CreateSnapshot { name, snapshot });
+    world.accept(ClusterCommand::CreateSnapshot { name, snapshot, count_max });
     world.accept(claim(&key, 1, ME));
 
     world.accept(report(&key, 1, ready("x")));
@@ -260,8 +262,12 @@ fn ready_snapshot_can_be_deactivated_and_reactivated() {
     assert!(reason.contains("inactive"), "{reason}");
     world.accept(set(&key, Activation::Active));
     assert_eq!(world.snapshot(&key).unusable_reason("a", &eu), None);
-    world.state.own_snapshots.get_mut(&organization(1)).unwrap().get_mut("a").unwrap().regions =
-        vec![region("us")];
+    world
+        .state
+        .own_snapshots
+        .get_mut(&organization(1))
+        .unwrap()
+        .update("a", |it| it.regions = vec![region("us")]);
     assert!(world.snapshot(&key).unusable_reason("a", &eu).unwrap().contains("us only"));
 }
 
@@ -280,17 +286,17 @@ fn last_use_is_recorded_hourly() {
 }
 
 #[test]
-fn limit_evicts_unlisted_and_rejects_listed_snapshots() {
+fn former_limits_evict_unlisted_and_reject_listed_snapshots() {
     let mut world = catalogue();
     let unlisted = |n: usize| {
         let key = key(&format!("u{n}"), n as u128);
-        let ClusterCommand::CreateSnapshot { name, mut snapshot } = create(&key, build()) else {
+        let ClusterCommand::CreateSnapshot { name, mut snapshot, count_max } = create(&key, build()) else {
             unreachable!()
         };
         (snapshot.listing, snapshot.created_at_ms) = (Listing::Unlisted, NOW_MS + n as u64);
-        (key, ClusterCommand::CreateSnapshot { name, snapshot })
+        (key, ClusterCommand::CreateSnapshot { name, snapshot, count_max })
     };
-    for n in 0..UNLISTED_PER_ORGANIZATION_MAX {
+    for n in 0..200 {
         let (key, create) = unlisted(n);
         assert_eq!(world.state.apply(create), APPLIED);
         // Leave the first snapshot building.
@@ -299,7 +305,7 @@ fn limit_evicts_unlisted_and_rejects_listed_snapshots() {
             assert_eq!(world.state.apply(report(&key, 1, ready("x"))), APPLIED);
         }
     }
-    let (one_more, create_one_more) = unlisted(UNLISTED_PER_ORGANIZATION_MAX);
+    let (one_more, create_one_more) = unlisted(200);
     world.accept(ClusterCommand::TouchSnapshot { key: unlisted(1).0, now_ms: NOW_MS + 5_000 });
 
     world.accept(create_one_more);
@@ -307,15 +313,15 @@ fn limit_evicts_unlisted_and_rejects_listed_snapshots() {
     let exists = |n| world.state.snapshot_by_key(&unlisted(n).0).is_some();
     assert!(exists(0) && exists(1) && !exists(2) && exists(3));
     assert!(world.state.snapshot_by_key(&one_more).is_some());
-    let full = UNLISTED_PER_ORGANIZATION_MAX;
+    let full = 200;
     assert_eq!(world.state.own_snapshots[&organization(1)].len(), full);
-    for n in 0..SNAPSHOTS_PER_ORGANIZATION_MAX {
+    for n in 0..1000 {
         assert_eq!(
             world.state.apply(create(&key(&format!("l{n}"), 1_000_000 + n as u128), image())),
             APPLIED
         );
     }
-    let too_many = TooManySnapshots(SNAPSHOTS_PER_ORGANIZATION_MAX as u64);
+    let too_many = TooManySnapshots(1000);
     world.reject(create(&key("last", 7_000_000), image()), too_many);
 }
 
@@ -504,4 +510,49 @@ fn tag_changes_start_from_the_implied_tags_and_are_limited() {
 
     let many = (0..TAGS_PER_SNAPSHOT_MAX).map(|number| number.to_string()).collect();
     world.reject(change(many, &[]), TooManyTags(TAGS_PER_SNAPSHOT_MAX as u64));
+}
+
+fn create_with_limit(key: &SnapshotKey, source: SnapshotSource, listing: Listing) -> ClusterCommand {
+    let ClusterCommand::CreateSnapshot { name, mut snapshot, .. } = create(key, source) else {
+        unreachable!()
+    };
+    snapshot.listing = listing;
+    ClusterCommand::CreateSnapshot { name, snapshot, count_max: Some(SNAPSHOTS_PER_ORGANIZATION_MAX) }
+}
+
+/// With a scan for each command, this would take hours.
+#[test]
+fn builds_queue_up_to_the_limit_and_then_evict_finished_ones() {
+    let mut state = catalogue().state;
+    let numbered = |n: usize| key(&format!("u{n}"), n as u128);
+    let queue = |n| create_with_limit(&numbered(n), build(), Listing::Unlisted);
+    let full = SNAPSHOTS_PER_ORGANIZATION_MAX;
+    for n in 0..full {
+        assert_eq!(state.apply(queue(n)), APPLIED);
+        assert!(state.snapshot(organization(1), &numbered(n).id.to_string()).is_some());
+    }
+    assert_eq!(state.apply(queue(full)), ClusterOutcome::Rejected(TooManySnapshots(full as u64)));
+
+    let cursor = state.snapshot_changes.cursor();
+    for command in [claim(&numbered(7), 1, ME), report(&numbered(7), 1, ready("x")), queue(full)] {
+        assert_eq!(state.apply(command), APPLIED);
+    }
+
+    assert!(state.snapshot(organization(1), &numbered(7).id.to_string()).is_none());
+    let changed: BTreeSet<_> = state.snapshot_changes.since(&cursor).unwrap().cloned().collect();
+    assert_eq!(changed, [numbered(7), numbered(full)].into());
+    let own = &state.own_snapshots[&organization(1)];
+    assert_eq!((own.unfinished().count(), own.cached().len()), (full, 0));
+}
+
+#[test]
+fn large_dockerfiles_reach_a_limit_of_their_own() {
+    let mut state = catalogue().state;
+    let mut add = |n: u128| {
+        let source = SnapshotSource::Build { dockerfile: "\0".repeat(100 << 20), context_hashes: Vec::new() };
+        state.apply(create_with_limit(&key(&n.to_string(), n), source, Listing::Listed))
+    };
+
+    assert!((1..=5).all(|n| add(n) == APPLIED));
+    assert_eq!(add(6), ClusterOutcome::Rejected(SnapshotsTooLarge(512)));
 }

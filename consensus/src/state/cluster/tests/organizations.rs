@@ -49,7 +49,11 @@ fn deleting_organization_removes_only_its_resources() {
         let source = SnapshotSource::Image { name: "debian:12".into() };
         let id = uuid::Uuid::from_u128(n);
         let snapshot = SnapshotRecord::pending(SnapshotId(id), organization(n), source, RESOURCES, NOW_MS);
-        world.accept(ClusterCommand::CreateSnapshot { name: "own".into(), snapshot: Box::new(snapshot) });
+        world.accept(ClusterCommand::CreateSnapshot {
+            name: "own".into(),
+            snapshot: Box::new(snapshot),
+            count_max: None,
+        });
         world.accept(ClusterCommand::CreateWarmPool { pool_id: pool_id(n), pool: pool(n, "own", 1) });
     }
 

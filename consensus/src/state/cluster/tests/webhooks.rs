@@ -160,8 +160,16 @@ fn snapshot_lifecycle_emits_events() {
         ..SnapshotRecord::pending(SnapshotId(id(6)), organization(1), source, RESOURCES, NOW_MS)
     };
 
-    world.accept(ClusterCommand::CreateSnapshot { name: "mine".into(), snapshot: Box::new(snapshot) });
-    world.accept(ClusterCommand::CreateSnapshot { name: "hidden".into(), snapshot: Box::new(unlisted) });
+    world.accept(ClusterCommand::CreateSnapshot {
+        name: "mine".into(),
+        snapshot: Box::new(snapshot),
+        count_max: None,
+    });
+    world.accept(ClusterCommand::CreateSnapshot {
+        name: "hidden".into(),
+        snapshot: Box::new(unlisted),
+        count_max: None,
+    });
     let claim = ClusterCommand::ClaimSnapshot {
         key: key.clone(),
         attempt: 1,

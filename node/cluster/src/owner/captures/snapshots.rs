@@ -4,7 +4,7 @@ use atoll_api::ids::{SandboxId, SnapshotId};
 use atoll_common::clock::now_ms;
 use atoll_consensus::group::{ClusterGroup, GroupError, RegionGroup};
 use atoll_consensus::state::cluster::{
-    ClusterCommand, ClusterOutcome, ClusterState, SnapshotMemory, SnapshotRecord, SnapshotSource,
+    ClusterOutcome, ClusterState, SnapshotMemory, SnapshotRecord, SnapshotSource,
 };
 use atoll_consensus::state::region::{SandboxRecord, SavedDisk, Successor};
 use atoll_images::history::{Flattened, flatten};
@@ -52,7 +52,7 @@ pub async fn register_snapshot(
     let built_for = region.read(|state| state.sandbox_architecture(record));
     record.clone().pass_to(Successor::Snapshot { snapshot: &mut snapshot, built_for });
     debug!(%sandbox_id, name, image = %snapshot.image, "registering a snapshot");
-    let command = ClusterCommand::CreateSnapshot { name: name.to_owned(), snapshot: Box::new(snapshot) };
+    let command = cluster.read(|state| state.create_snapshot_command(name.to_owned(), snapshot));
     Ok(match cluster.propose(command).await? {
         ClusterOutcome::Applied => Ok(()),
         ClusterOutcome::Rejected(rejection) => Err(rejection.to_string()),

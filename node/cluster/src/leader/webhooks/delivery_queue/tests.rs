@@ -91,7 +91,7 @@ impl Fixture {
         let snapshot =
             SnapshotRecord::pending(SnapshotId(endpoint(n)), organization(org), source, resources, NOW_MS);
         let name = n.to_string();
-        self.apply(ClusterCommand::CreateSnapshot { name, snapshot: Box::new(snapshot) });
+        self.apply(ClusterCommand::CreateSnapshot { name, snapshot: Box::new(snapshot), count_max: None });
     }
 
     fn endpoints(&self) -> Endpoints {
