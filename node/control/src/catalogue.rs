@@ -64,9 +64,11 @@ impl CatalogueHandler {
 
     pub async fn perform(&self, caller: &Caller, op: CatalogueOp) -> Result<OpResponse, OpError> {
         Ok(match op {
-            CatalogueOp::ListSnapshots(_) => {
+            CatalogueOp::ListSnapshots(ops::ListSnapshots(query)) => {
                 self.cluster.catch_up().await;
-                ops::ListSnapshots::reply(self.snapshots(caller, ""))
+                ops::ListSnapshots::reply(
+                    self.cluster.read(|state| query.select(state.snapshots_of(caller.organization_id))),
+                )
             }
             CatalogueOp::FindSnapshots(ops::FindSnapshots { prefix, allow_stale }) => {
                 if !allow_stale {

@@ -24,7 +24,9 @@ pub(crate) async fn list(
     queries: QueryParams,
 ) -> Result<Response, ApiError> {
     let mut by_name: BTreeMap<String, Vec<Version>> = BTreeMap::new();
-    for version in requester.perform(ops::ListSnapshots {}).await?.into_iter().map(Version::new) {
+    for version in
+        requester.perform(ops::ListSnapshots(Default::default())).await?.items.into_iter().map(Version::new)
+    {
         let name = if version.is_plain() { version.snapshot.as_str() } else { version.name() };
         // A default template hides any other snapshot of its name.
         if built_in::snapshot_of(name).is_none() && !is_build(name) {

@@ -146,8 +146,13 @@ pub(crate) async fn snapshot_of(requester: &Requester, template: &str) -> Result
 
 /// Returns the current version of every template and tag.
 pub(crate) async fn all(requester: &Requester) -> Result<BTreeMap<String, Version>, ApiError> {
-    let versions: Vec<Version> =
-        requester.perform(ops::ListSnapshots {}).await?.into_iter().map(Version::new).collect();
+    let versions: Vec<Version> = requester
+        .perform(ops::ListSnapshots(Default::default()))
+        .await?
+        .items
+        .into_iter()
+        .map(Version::new)
+        .collect();
     let mut assignments = Vec::new();
     for version in versions.iter().filter(|version| version.is_active()) {
         for (tag, at_ms) in &version.tags {

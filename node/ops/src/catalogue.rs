@@ -6,12 +6,12 @@ use atoll_api_rest::SnapshotWarming;
 use atoll_consensus::state::cluster::{Activation, RegistryRecord, SecretRecord, SnapshotRecord, TagChange};
 use uuid::Uuid;
 
-use crate::{NewSnapshot, RegistrySpec, SecretSpec};
+use crate::{NewSnapshot, RegistrySpec, SecretSpec, SnapshotList, SnapshotQuery};
 
 operations! {
     CatalogueOp in Catalogue {
         /// Lists the organization's snapshots and shared snapshots, excluding unlisted ones.
-        ListSnapshots {} -> Vec<(String, SnapshotRecord)>,
+        ListSnapshots(SnapshotQuery) -> SnapshotList,
         /// Lists only the snapshots whose names start with `prefix`. With `allow_stale`, the node reads its replica
         /// without contacting the leader.
         FindSnapshots { prefix: String, allow_stale: bool } -> Vec<(String, SnapshotRecord)>,

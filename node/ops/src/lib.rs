@@ -28,11 +28,13 @@ use crate::audit::AuditPage;
 mod listing;
 mod model;
 pub mod public_state;
+mod snapshot_query;
 pub mod webhook_payload;
 
 pub use backup::{AwaitedSaves, Backup, BackupObject, BackupSave, BackupTags};
 pub use listing::*;
 pub use model::*;
+pub use snapshot_query::{SnapshotList, SnapshotQuery, SnapshotSort};
 
 #[async_trait]
 pub trait Control: Send + Sync + 'static {
@@ -203,6 +205,7 @@ pub enum OpResponse {
     RuleSets(RuleSets),
     Snapshot(Box<(String, SnapshotRecord)>),
     Snapshots(Vec<(String, SnapshotRecord)>),
+    SnapshotList(SnapshotList),
     Registry(Box<(uuid::Uuid, RegistryRecord)>),
     Registries(Vec<(uuid::Uuid, RegistryRecord)>),
     Secret(Box<(uuid::Uuid, SecretRecord)>),
@@ -303,6 +306,7 @@ replies! {
     RuleSets = RuleSets,
     (String, SnapshotRecord) = Snapshot(Box),
     Vec<(String, SnapshotRecord)> = Snapshots,
+    SnapshotList = SnapshotList,
     (uuid::Uuid, RegistryRecord) = Registry(Box),
     Vec<(uuid::Uuid, RegistryRecord)> = Registries,
     (uuid::Uuid, SecretRecord) = Secret(Box),

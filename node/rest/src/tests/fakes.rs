@@ -256,12 +256,13 @@ fn bucket() -> AnyVolume {
 }
 
 pub fn healthy_catalogue(op: &CatalogueOp) -> OpResponse {
+    let listed =
+        || [("base", 1), ("Alpine", 2), ("debian", 3)].map(|(name, n)| (name.to_owned(), snapshot_record(n)));
     match op {
-        CatalogueOp::ListSnapshots(_) | CatalogueOp::FindSnapshots(_) => OpResponse::Snapshots(
-            [("base", 1), ("Alpine", 2), ("debian", 3)]
-                .map(|(name, n)| (name.to_owned(), snapshot_record(n)))
-                .to_vec(),
-        ),
+        CatalogueOp::ListSnapshots(request) => {
+            OpResponse::SnapshotList(request.0.select(listed().iter().map(|(name, record)| (name, record))))
+        }
+        CatalogueOp::FindSnapshots(_) => OpResponse::Snapshots(listed().to_vec()),
         CatalogueOp::GetSnapshot(request) if request.id_or_name == "captured" => {
             let source = SnapshotSource::Sandbox { sandbox_id: sandbox_id() };
             OpResponse::Snapshot(Box::new(("captured".into(), SnapshotRecord { source, ..own_snapshot().1 })))

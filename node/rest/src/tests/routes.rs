@@ -219,7 +219,7 @@ fn route_cases() -> Vec<RouteCase> {
         ("PATCH", "/api/cluster/config".to_owned(), json!({"unset": ["login"]}), 204, Some(cluster::UpdateClusterConfig { set: Default::default(), unset: vec!["login".into()] }.into()), ""),
         ("DELETE", "/api/cluster/regions/us".to_owned(), Value::Null, 204, Some(cluster::RemoveRegion { name: "us".parse().unwrap() }.into()), ""),
         ("GET", format!("/api/cluster/blobs/sha256:{}", "0".repeat(64)), Value::Null, 403, None, ""),
-        ("GET", "/api/snapshots".to_owned(), Value::Null, 200, Some(catalogue::ListSnapshots {}.into()), "PaginatedSnapshots"),
+        ("GET", "/api/snapshots".to_owned(), Value::Null, 200, Some(catalogue::ListSnapshots(atoll_ops::SnapshotQuery { ignores_case: true, sort: atoll_ops::SnapshotSort::LastUsed, is_descending: true, limit: Some(100), ..Default::default() }).into()), "PaginatedSnapshots"),
         ("GET", "/api/snapshots/base".to_owned(), Value::Null, 200, Some(catalogue::GetSnapshot { id_or_name: "base".into() }.into()), "SnapshotDto"),
         ("GET", "/api/docker-registry/registry-push-access?regionId=eu".to_owned(), Value::Null, 200, Some(cluster::GrantPush {}.into()), "RegistryPushAccessDto"),
         ("GET", "/api/warm-pools".to_owned(), Value::Null, 200, Some(cluster::ListWarmPools {}.into()), "List[WarmPool]"),

@@ -5,7 +5,9 @@ use std::time::Duration;
 use atoll_api_rest::Timestamp;
 use atoll_consensus::state::cluster::{Listing, SnapshotRecord, SnapshotSource, SnapshotState};
 use atoll_ops::builds::{build_name, is_build};
-use atoll_ops::{BuildSpec, NewSnapshot, OpError, catalogue as ops};
+use atoll_ops::{
+    BuildSpec, NewSnapshot, OpError, SnapshotList, SnapshotQuery, SnapshotSort, catalogue as ops,
+};
 use atoll_store::build_logs::LogReadMode;
 use axum::Json;
 use axum::extract::State;
@@ -174,37 +176,40 @@ pub(crate) async fn search(
     queries: QueryParams,
 ) -> Result<Json<ImagePage>, ApiError> {
     let platform = if queries.text("platform")? == Some("any") { None } else { queries.flag("platform")? };
-    let anonymous = queries.flag("anonymous")?;
-    let mut all = matching(&requester, &queries).await?;
-    all.retain(|(_, record)| {
-        platform.is_none_or(|platform| platform == record.organization_id.is_none())
-            && anonymous != Some(true)
-    });
-    let Page { items, next_cursor, total } = Page::paginate(all, &queries)?;
+    let page = match queries.flag("anonymous")? {
+        Some(true) => Page::paginate(Vec::new(), &queries)?,
+        _ => {
+            matching(&requester, &queries, SnapshotQuery { is_shared: platform, ..SnapshotQuery::default() })
+                .await?
+        }
+    };
+    let Page { items, next_cursor, total } = page;
     let images = items.into_iter().map(|(name, record)| to_dto(&state, name, record)).collect();
     Ok(Json(ImagePage { images, next_cursor, total, total_relation: "eq" }))
 }
 
-/// Returns the images that match the name and source sandbox filters, newest first.
+/// Returns a page of the images that match `query` and the name and source sandbox filters, newest first.
 pub(super) async fn matching(
     requester: &Requester,
     queries: &QueryParams,
-) -> Result<Vec<(String, SnapshotRecord)>, ApiError> {
-    let (substring, prefix) =
-        (queries.text("q")?.unwrap_or_default(), queries.text("name_prefix")?.unwrap_or_default());
-    let (name, source_id) = (queries.text("name")?, queries.text("sandbox_id")?);
-    let mut all = requester.perform(ops::ListSnapshots {}).await?;
-    all.retain(|(candidate, record)| {
-        candidate.contains(substring)
-            && candidate.starts_with(prefix)
-            && name.is_none_or(|name| name == candidate)
-            && source_id.is_none_or(|source_id| matches!(&record.source, SnapshotSource::Sandbox { sandbox_id } if sandbox_id.to_string() == source_id))
-    });
-    all.sort_by(|(a_name, a), (b_name, b)| (b.created_at_ms, a_name).cmp(&(a.created_at_ms, b_name)));
-    Ok(all)
+    query: SnapshotQuery,
+) -> Result<Page<(String, SnapshotRecord)>, ApiError> {
+    let (text, (offset, limit)) =
+        (|name| queries.text(name).map(|it| it.map(str::to_owned)), page_range(queries)?);
+    let query = SnapshotQuery {
+        name: text("name")?,
+        name_prefix: text("name_prefix")?.unwrap_or_default(),
+        name_part: text("q")?.unwrap_or_default(),
+        source_sandbox_id: text("sandbox_id")?,
+        sort: SnapshotSort::Age,
+        offset,
+        limit: Some(limit),
+        ..query
+    };
+    let SnapshotList { items, total } = requester.perform(ops::ListSnapshots(query)).await?;
+    Ok(Page::new(items, offset, total))
 }
 
-/// A page of a list that is small enough to load completely.
 pub(super) struct Page<T> {
     pub(super) items: Vec<T>,
     pub(super) next_cursor: Option<String>,
@@ -212,16 +217,24 @@ pub(super) struct Page<T> {
 }
 
 impl<T> Page<T> {
-    pub(super) fn paginate(all: Vec<T>, queries: &QueryParams) -> Result<Page<T>, ApiError> {
-        const LIMIT_DEFAULT: i64 = 100;
-        let size = |number: i64| usize::try_from(number).unwrap_or(usize::MAX);
-        let limit = size(queries.number("limit", 1..=PAGE_MAX)?.unwrap_or(LIMIT_DEFAULT));
-        let offset = size(queries.number("cursor", 0..=i64::from(u32::MAX))?.unwrap_or(0));
-        let total = all.len();
-        let next_cursor = (offset + limit < total).then(|| (offset + limit).to_string());
-        let items = all.into_iter().skip(offset).take(limit).collect();
-        Ok(Page { items, next_cursor, total: total as u64 })
+    fn new(items: Vec<T>, offset: usize, total: usize) -> Page<T> {
+        let end = offset + items.len();
+        Page { items, next_cursor: (end < total).then(|| end.to_string()), total: total as u64 }
     }
+
+    /// Returns a page of a list that is small enough to load completely.
+    pub(super) fn paginate(all: Vec<T>, queries: &QueryParams) -> Result<Page<T>, ApiError> {
+        let ((offset, limit), total) = (page_range(queries)?, all.len());
+        Ok(Page::new(all.into_iter().skip(offset).take(limit).collect(), offset, total))
+    }
+}
+
+/// Returns the offset and the size of the requested page.
+fn page_range(queries: &QueryParams) -> Result<(usize, usize), ApiError> {
+    const LIMIT_DEFAULT: i64 = 100;
+    let size = |number: i64| usize::try_from(number).unwrap_or(usize::MAX);
+    let limit = size(queries.number("limit", 1..=PAGE_MAX)?.unwrap_or(LIMIT_DEFAULT));
+    Ok((size(queries.number("cursor", 0..=i64::from(u32::MAX))?.unwrap_or(0)), limit))
 }
 
 /// Returns an image by ID or name. With `wait=ready`, waits until the image is ready or has failed.

@@ -3,7 +3,7 @@
 
 use atoll_api_rest::Timestamp;
 use atoll_consensus::state::cluster::{SnapshotRecord, SnapshotSource};
-use atoll_ops::OpError;
+use atoll_ops::{OpError, SnapshotQuery};
 use axum::Json;
 use axum::extract::State;
 use http::{HeaderMap, StatusCode};
@@ -89,9 +89,8 @@ pub(crate) async fn search(
     requester: Requester,
     queries: QueryParams,
 ) -> Result<Json<SnapshotPage>, ApiError> {
-    let mut all = images::matching(&requester, &queries).await?;
-    all.retain(|(_, record)| matches!(record.source, SnapshotSource::Sandbox { .. }));
-    let Page { items, next_cursor, total } = Page::paginate(all, &queries)?;
+    let query = SnapshotQuery { is_from_sandbox: true, ..SnapshotQuery::default() };
+    let Page { items, next_cursor, total } = images::matching(&requester, &queries, query).await?;
     let snapshots = items.into_iter().map(|(name, record)| to_dto(name, record)).collect();
     Ok(Json(SnapshotPage { snapshots, next_cursor, total, total_relation: "eq" }))
 }

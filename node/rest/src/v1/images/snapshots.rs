@@ -1,13 +1,13 @@
 //! Snapshots: the images that sandboxes are created from.
 
-use std::cmp::Ordering;
-
 use atoll_api::isolation::Isolation;
 use atoll_api_rest::{
     CreateSnapshot as CreateBody, ErrorBody, PaginatedSnapshots, SnapshotDto, SnapshotWarming,
 };
 use atoll_consensus::state::cluster::{Activation, SnapshotRecord, SnapshotSource};
-use atoll_ops::{BuildSpec, NewSnapshot, TypedOp, catalogue as ops};
+use atoll_ops::{
+    BuildSpec, NewSnapshot, SnapshotList, SnapshotQuery, SnapshotSort, TypedOp, catalogue as ops,
+};
 use axum::Json;
 use http::StatusCode;
 
@@ -57,33 +57,25 @@ pub(crate) async fn list(
 ) -> Result<Json<PaginatedSnapshots>, ApiError> {
     let page = queries.number("page", 1..=PAGES_MAX)?.unwrap_or(1).unsigned_abs();
     let limit = queries.number("limit", 1..=PAGE_LIMIT_MAX)?.unwrap_or(PAGE_LIMIT_DEFAULT).unsigned_abs();
-    let name_filter = queries.text("name")?.unwrap_or_default().to_lowercase();
-    let source = queries.text("sourceSandboxId")?;
-    let sort = Sort::parse(queries.text("sort")?)?;
-    let is_ascending = match queries.text("order")? {
-        None | Some("desc") => false,
-        Some("asc") => true,
-        Some(_) => return Err(ApiError::Invalid("order must be asc or desc".to_owned())),
+    let query = SnapshotQuery {
+        name_part: queries.text("name")?.unwrap_or_default().to_owned(),
+        ignores_case: true,
+        source_sandbox_id: queries.text("sourceSandboxId")?.map(str::to_owned),
+        sort: parse_sort(queries.text("sort")?)?,
+        is_descending: match queries.text("order")? {
+            None | Some("desc") => true,
+            Some("asc") => false,
+            Some(_) => return Err(ApiError::Invalid("order must be asc or desc".to_owned())),
+        },
+        // `page` is at most a million and `limit` 200, so neither the product nor its use as an index can overflow.
+        offset: ((page - 1) * limit) as usize,
+        limit: Some(limit as usize),
+        ..SnapshotQuery::default()
     };
-
-    let mut all = requester.perform(ops::ListSnapshots {}).await?;
-    all.retain(|(name, snapshot)| {
-        name.to_lowercase().contains(&name_filter)
-            && source.is_none_or(|source| is_from_sandbox(snapshot, source))
-    });
-    all.sort_by(|a, b| match is_ascending {
-        true => sort.compare(a, b),
-        false => sort.compare(b, a),
-    });
-    let total = all.len() as u64;
-    // `page` is at most a million and `limit` 200, so neither the product nor its use as an index can overflow.
-    let offset = (page - 1) * limit;
-    let items = all
-        .into_iter()
-        .skip(offset as usize)
-        .take(limit as usize)
-        .map(|(name, record)| present::snapshot(name, record, requester.compat))
-        .collect();
+    let SnapshotList { items, total } = requester.perform(ops::ListSnapshots(query)).await?;
+    let items =
+        items.into_iter().map(|(name, record)| present::snapshot(name, record, requester.compat)).collect();
+    let total = total as u64;
     Ok(Json(PaginatedSnapshots { items, total, page, total_pages: total.div_ceil(limit) }))
 }
 
@@ -176,43 +168,14 @@ pub(crate) fn reference(path: &PathParams) -> Result<String, ApiError> {
     }
 }
 
-#[derive(Debug, Clone, Copy)]
-enum Sort {
-    Name,
-    State,
-    LastUsed,
-    Created,
-}
-
-impl Sort {
-    fn parse(text: Option<&str>) -> Result<Sort, ApiError> {
-        match text {
-            Some("name") => Ok(Sort::Name),
-            Some("state") => Ok(Sort::State),
-            None | Some("lastUsedAt") => Ok(Sort::LastUsed),
-            Some("createdAt") => Ok(Sort::Created),
-            Some(_) => Err(ApiError::Invalid("sort must be name, state, lastUsedAt or createdAt".to_owned())),
-        }
+fn parse_sort(text: Option<&str>) -> Result<SnapshotSort, ApiError> {
+    match text {
+        Some("name") => Ok(SnapshotSort::Name),
+        Some("state") => Ok(SnapshotSort::State),
+        None | Some("lastUsedAt") => Ok(SnapshotSort::LastUsed),
+        Some("createdAt") => Ok(SnapshotSort::Created),
+        Some(_) => Err(ApiError::Invalid("sort must be name, state, lastUsedAt or createdAt".to_owned())),
     }
-
-    /// Ties are broken by the name, which is unique, so that no snapshot is on two pages.
-    fn compare(
-        self,
-        (a_name, a): &(String, SnapshotRecord),
-        (b_name, b): &(String, SnapshotRecord),
-    ) -> Ordering {
-        let ordered = match self {
-            Sort::Name => Ordering::Equal,
-            Sort::State => a.state.name().cmp(b.state.name()),
-            Sort::LastUsed => (a.last_used_at_ms, a.created_at_ms).cmp(&(b.last_used_at_ms, b.created_at_ms)),
-            Sort::Created => a.created_at_ms.cmp(&b.created_at_ms),
-        };
-        ordered.then_with(|| a_name.cmp(b_name))
-    }
-}
-
-fn is_from_sandbox(snapshot: &SnapshotRecord, sandbox: &str) -> bool {
-    matches!(&snapshot.source, SnapshotSource::Sandbox { sandbox_id } if sandbox_id.to_string() == sandbox)
 }
 
 fn parse(body: CreateBody) -> Result<NewSnapshot, ApiError> {

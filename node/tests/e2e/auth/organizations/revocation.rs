@@ -160,7 +160,7 @@ const _: fn(&OpResponse) -> &[Kind] = |response| {
         | Metrics(_) | Service(_) | Services(_) | ServiceLogs(_) | Termination(_) | Timeline(_) | Drain(_)
         | BackupSchedule(_) | Organization(_) | Member(_) | Members(_) | Role(_) | Roles(_) | Invitation(_)
         | Invitations(_) | Usage(_) | Spans(_) | ItemizedUse(_) | Quota(_) | Audit(_) | Webhooks(_) | Webhook(_)
-        | MessageId(_) | Messages(_) | Warming(_) | Replication(_) => &[],
+        | MessageId(_) | Messages(_) | Warming(_) | Replication(_) | SnapshotList(_) => &[],
     }
 };
 
