@@ -77,17 +77,6 @@ const middleware: Middleware = {
 export const api = createClient<paths>({ baseUrl: '/api' })
 api.use(middleware)
 
-/** Fetches all pages of snapshots. */
-export async function fetchAllSnapshots(): Promise<Snapshot[]> {
-  const items: Snapshot[] = []
-  for (let page = 1, totalPages = 1; page <= totalPages; page++) {
-    const result = await unwrap(api.GET('/snapshots', { params: { query: { page, limit: 200 } } }))
-    items.push(...result.items)
-    totalPages = result.totalPages
-  }
-  return items
-}
-
 /** Creates a signed preview URL for a port. */
 export async function createSignedPreviewUrl(sandboxIdOrName: string, port: number, expiresInSeconds: number): Promise<string> {
   const params = { path: { sandboxIdOrName, port }, query: { expiresInSeconds } }

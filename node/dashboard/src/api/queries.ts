@@ -1,12 +1,16 @@
 // Queries that several pages share.
 
-import { api, fetchAllSnapshots, unwrap } from './client'
+import { api, unwrap } from './client'
 import { getOrganizationId } from './organization'
 
 const organizationParams = async () => ({ params: { path: { organizationId: await getOrganizationId() } } })
 const defineQuery = <T>(key: string, request: () => Promise<{ data?: T }>) => ({ queryKey: [key], queryFn: () => unwrap(request()) })
 
-export const snapshotsQuery = { queryKey: ['snapshots'], queryFn: fetchAllSnapshots }
+/** One page of the snapshots whose names contain `name`, most recently used first. */
+export const snapshotsQuery = (name = '', page = 1) => ({
+  queryKey: ['snapshots', name, page],
+  queryFn: () => unwrap(api.GET('/snapshots', { params: { query: { name: name || undefined, page } } })),
+})
 export const volumesQuery = defineQuery('volumes', () => api.GET('/volumes'))
 export const secretsQuery = defineQuery('secrets', () => api.GET('/secret'))
 export const registriesQuery = defineQuery('registries', () => api.GET('/docker-registry'))

@@ -1,6 +1,7 @@
-import { Button, Code, Group, Modal, NumberInput, SegmentedControl, SimpleGrid, Text, TextInput, Textarea } from '@mantine/core'
-import { useQuery } from '@tanstack/react-query'
-import { Layers } from 'lucide-react'
+import { Button, Code, Group, Modal, NumberInput, Pagination, SegmentedControl, SimpleGrid, Text, TextInput, Textarea } from '@mantine/core'
+import { useDebouncedValue } from '@mantine/hooks'
+import { keepPreviousData, useQuery } from '@tanstack/react-query'
+import { Layers, Search } from 'lucide-react'
 import { type ReactNode, useEffect, useRef, useState } from 'react'
 
 import { type Snapshot, api, fetchWithAuth } from '../api/client'
@@ -12,7 +13,10 @@ import { RelativeTime, StateBadge } from '../components/values'
 
 export function Snapshots(): ReactNode {
   const [logSnapshot, setLogSnapshot] = useState<Snapshot>()
-  const snapshots = useQuery(snapshotsQuery)
+  const [{ name, page }, setSelection] = useState({ name: '', page: 1 })
+  const [search] = useDebouncedValue(name, 200)
+  const snapshots = useQuery({ ...snapshotsQuery(search, page), placeholderData: keepPreviousData })
+  const pages = Math.max(page, snapshots.data?.totalPages ?? 1)
   const remove = useAction((id: string) => api.DELETE('/snapshots/{id}', { params: { path: { id } } }), 'snapshots')
   const columns: Column<Snapshot>[] = [
     { name: 'Name', render: (row) => row.name },
@@ -48,14 +52,19 @@ export function Snapshots(): ReactNode {
       <Listing
         title="Snapshots"
         description="Sandboxes start from snapshots. Create one from an image, a Dockerfile or a sandbox."
-        emptyMessage="No snapshots yet."
+        emptyMessage={page > 1 ? 'No more snapshots.' : search ? 'No matching snapshots.' : 'No snapshots yet.'}
         EmptyIcon={Layers}
-        rows={snapshots.data}
+        rows={snapshots.data?.items}
         error={snapshots.error}
         columns={columns}
         getRowKey={(row) => row.id}
         actions={<CreateSnapshot />}
-      />
+      >
+        <Group justify="space-between">
+          <TextInput aria-label="Search" placeholder="Search" leftSection={<Search size={14} />} value={name} onChange={(event) => setSelection({ name: event.currentTarget.value, page: 1 })} />
+          <Pagination hideWithOnePage withControls={false} total={pages} value={page} onChange={(next) => setSelection({ name, page: next })} />
+        </Group>
+      </Listing>
       <Modal opened={logSnapshot !== undefined} onClose={() => setLogSnapshot(undefined)} title={`Build of ${logSnapshot?.name}`} size="xl">
         {logSnapshot ? <BuildLog id={logSnapshot.id} /> : null}
       </Modal>

@@ -14,7 +14,7 @@ type Lookup = (client: QueryClient, id: string) => Promise<{ id: string; name: s
 
 const LOOKUPS: Record<string, Lookup> = {
   sandbox: async (_, id) => (await unwrap(api.GET('/sandbox', { params: { query: isUuid(id) ? { id } : { name: id, sort: 'name', order: 'asc', limit: 1 } } }))).items,
-  snapshot: (client) => client.fetchQuery(snapshotsQuery),
+  snapshot: async (client, id) => (await client.fetchQuery(snapshotsQuery(isUuid(id) ? '' : id))).items,
   volume: (client) => client.fetchQuery(volumesQuery),
   secret: (client) => client.fetchQuery(secretsQuery),
   docker_registry: (client) => client.fetchQuery(registriesQuery),

@@ -1,5 +1,6 @@
-import { Divider, Input, NativeSelect, NumberInput, SegmentedControl, SimpleGrid, TextInput, Textarea } from '@mantine/core'
-import { useQuery } from '@tanstack/react-query'
+import { Autocomplete, Divider, Input, NativeSelect, NumberInput, SegmentedControl, SimpleGrid, TextInput, Textarea } from '@mantine/core'
+import { useDebouncedValue } from '@mantine/hooks'
+import { keepPreviousData, useQuery } from '@tanstack/react-query'
 import { type ReactNode, useState } from 'react'
 
 import { type CreateSandboxRequest, api, unwrap } from '../../api/client'
@@ -72,8 +73,10 @@ export function CreateSandbox(): ReactNode {
 
 function SourceFields(): ReactNode {
   const [source, setSource] = useState('Snapshot')
-  const { data: snapshots = [] } = useQuery(snapshotsQuery)
-  const names = snapshots.filter(({ state }) => state === 'active').map(({ name }) => name)
+  const [snapshot, setSnapshot] = useState('')
+  const [search] = useDebouncedValue(snapshot, 200)
+  const { data } = useQuery({ ...snapshotsQuery(search), placeholderData: keepPreviousData })
+  const names = data?.items.filter(({ state }) => state === 'active').map(({ name }) => name)
   return (
     <SimpleGrid cols={{ base: 1, xs: 2 }}>
       <Input.Wrapper label="Source" labelElement="div">
@@ -82,7 +85,7 @@ function SourceFields(): ReactNode {
       {source === 'Image' ? (
         <TextInput name="image" label="Image" placeholder="python:3.13-slim" required />
       ) : (
-        <NativeSelect name="snapshot" label="Snapshot" data={[DEFAULT_OPTION, ...new Set(names)]} />
+        <Autocomplete name="snapshot" label="Snapshot" placeholder="Default" value={snapshot} onChange={setSnapshot} data={[...new Set(names)]} />
       )}
     </SimpleGrid>
   )
