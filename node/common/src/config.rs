@@ -114,6 +114,9 @@ pub struct Config {
     /// Rules that give sandboxes [default labels](labels.md#default-labels) by image. Must match on all nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub default_labels: Vec<LabelRule>,
+    /// The key in E2B's `metadata` that [selects an image](../get-started/from-e2b.md#images). Default: none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub e2b_image_key: Option<String>,
     /// The [isolation level](../operate/isolation.md#select-a-level) of new snapshots with the class `linux-vm`: `"gvisor"` or `"vm"`.
     /// Must match on all nodes. Default: `"gvisor"`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -182,6 +185,7 @@ impl Config {
             default_snapshot: default_snapshot(),
             mirror_snapshots: Vec::new(),
             default_labels: Vec::new(),
+            e2b_image_key: None,
             linux_vm_class: None,
             runtime: RuntimeConfig::default(),
             capacity: Capacity::default(),

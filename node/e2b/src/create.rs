@@ -28,11 +28,11 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::dockerfile::base_template;
+use crate::dockerfile::{base_template, image_template};
 use crate::lifecycle::timeout_seconds;
 use crate::network::Network;
 use crate::protocol::{error_body, permanent_failure, reject_fields};
-use crate::{built_in, header_rules, present, readiness, templates, volumes};
+use crate::{built_in, header_rules, images, present, readiness, templates, volumes};
 
 const FORKS_MAX: u32 = 100;
 /// Together these outlast a leader election.
@@ -128,19 +128,7 @@ pub(crate) async fn create(
     let (template, mut create) = parse(&body)?;
     let client_key = fingerprint(&headers, &body)?;
     create.request = Some(client_key.unwrap_or_else(random_key));
-    match built_in::stand_in(&state, &requester, &template).await? {
-        Some(default) => {
-            let resources = default.record.default_resources;
-            // A build has the default resources.
-            if resources != DEFAULT_RESOURCES {
-                create.cpu.get_or_insert(resources.cpu);
-                create.memory_gib.get_or_insert(resources.memory_gib);
-                create.disk_gib.get_or_insert(resources.disk_gib);
-            }
-            create.build = Some(base_template(default.snapshot, default.record.id)?);
-        }
-        None => create.snapshot = Some(templates::snapshot_of(&requester, &template).await?),
-    }
+    set_source(&state, &requester, &template, &mut create).await?;
     let view = match with_retries(deadline, || requester.perform(ops::Create(create.clone()))).await {
         // With mounts, the missing object may be a volume.
         Err(ApiError::Op(OpError::NotFound(_))) if create.volumes.is_empty() => {
@@ -156,6 +144,34 @@ pub(crate) async fn create(
         Err(error) if client_key.is_some() => Err(error),
         Err(error) => Err(discard(&requester, sandbox_id, error).await),
     }
+}
+
+/// Gives a create the snapshot or the build that its template stands for.
+async fn set_source(
+    state: &RestState,
+    requester: &Requester,
+    template: &str,
+    create: &mut CreateSandbox,
+) -> Result<(), ApiError> {
+    if let Some(image) = images::requested(state, requester, template, &create.labels).await? {
+        create.env.insert(templates::TEMPLATE_VARIABLE.to_owned(), image.clone());
+        create.build = Some(image_template(image)?);
+        return Ok(());
+    }
+    match built_in::stand_in(state, requester, template).await? {
+        Some(default) => {
+            let resources = default.record.default_resources;
+            // A build has the default resources.
+            if resources != DEFAULT_RESOURCES {
+                create.cpu.get_or_insert(resources.cpu);
+                create.memory_gib.get_or_insert(resources.memory_gib);
+                create.disk_gib.get_or_insert(resources.disk_gib);
+            }
+            create.build = Some(base_template(default.snapshot, default.record.id)?);
+        }
+        None => create.snapshot = Some(templates::snapshot_of(requester, template).await?),
+    }
+    Ok(())
 }
 
 fn random_key() -> IdempotencyKey {

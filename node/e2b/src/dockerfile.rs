@@ -77,6 +77,11 @@ pub(crate) fn base_template(name: String, id: SnapshotId) -> Result<BuildSpec, A
     Recipe::default().to_build(&Base::Default { name, id }, Uuid::nil())
 }
 
+/// Returns the build that lets E2B's clients use an image.
+pub(crate) fn image_template(image: String) -> Result<BuildSpec, ApiError> {
+    Recipe::default().to_build(&Base::Image(image), Uuid::nil())
+}
+
 impl Recipe {
     pub(crate) fn to_build(&self, base: &Base, build: Uuid) -> Result<BuildSpec, ApiError> {
         let mut dockerfile = Dockerfile::new(base).map_err(ApiError::Invalid)?;

@@ -9,6 +9,7 @@ mod built_in;
 mod create;
 mod dockerfile;
 mod header_rules;
+mod images;
 mod lifecycle;
 mod listing;
 mod logs;

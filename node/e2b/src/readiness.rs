@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::dockerfile::START_SERVICE;
 use crate::protocol::permanent_failure;
-use crate::templates;
+use crate::{images, templates};
 
 /// Leaves time to clean up before the middleware's request timeout.
 const READY_TIMEOUT: Duration = Duration::from_secs(45);
@@ -81,7 +81,13 @@ async fn diagnose(requester: &Requester, view: &SandboxView) -> String {
 
 async fn wait_until_running(requester: &Requester, mut view: SandboxView) -> Result<SandboxView, ApiError> {
     loop {
+        let template = templates::of_sandbox(&view.record.spec);
         match &view.record.phase {
+            Phase::Failed { reason } if view.record.is_disk_awaited() && images::is_reference(template) => {
+                return Err(ApiError::NotFound(format!(
+                    "template {template} not found, and it is no usable image: {reason}"
+                )));
+            }
             Phase::Failed { reason } => {
                 return Err(permanent_failure(format!("the sandbox failed to start: {reason}")));
             }

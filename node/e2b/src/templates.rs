@@ -45,7 +45,8 @@ pub(crate) fn name_of(snapshot: &str) -> &str {
 /// Returns the template that a sandbox was created from.
 pub(crate) fn of_sandbox(spec: &SandboxSpec) -> &str {
     match spec.env.get(TEMPLATE_VARIABLE).map(String::as_str).map(without_default_tag) {
-        Some(built_in::BASE) if is_build(&spec.snapshot) => built_in::BASE,
+        // This is `base` or an image.
+        Some(template) if is_build(&spec.snapshot) => template,
         Some(built_in::DESKTOP) if spec.snapshot == DESKTOP_SNAPSHOT => built_in::DESKTOP,
         _ => name_of(&spec.snapshot),
     }
@@ -93,6 +94,26 @@ async fn read(requester: &Requester, template: &str, allow_stale: bool) -> Resul
 
 pub(crate) async fn versions(requester: &Requester, template: &str) -> Result<Versions, ApiError> {
     read(requester, template, false).await
+}
+
+/// Returns whether a template has the name in a reference, with any tag.
+pub(crate) async fn has_name(requester: &Requester, template: &str) -> Result<bool, ApiError> {
+    let name = Reference::parse(template).name;
+    if built_in::snapshot_of(name).is_some() || name == built_in::DESKTOP {
+        return Ok(true);
+    }
+    // The template may have just been built through another node.
+    for allow_stale in [true, false] {
+        let found = requester.perform(ops::FindSnapshots { prefix: name.to_owned(), allow_stale }).await?;
+        let is_match = |(snapshot, _): &(String, _)| match versioned_template(snapshot) {
+            Some(versioned) => Reference::parse(versioned).name == name,
+            None => snapshot == template || snapshot == name,
+        };
+        if found.iter().any(is_match) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Like [`versions`], but `desktop` is built in unless the organization has its own.

@@ -126,6 +126,8 @@ pub struct RestSettings {
     pub preview_warning: bool,
     /// The snapshot to use when a create request specifies none.
     pub default_snapshot: String,
+    /// Returns the key under which E2B's `metadata` can name an image.
+    pub e2b_image_key: Arc<dyn Fn() -> Option<String> + Send + Sync>,
     pub ssh_host: String,
     pub ssh_port: u16,
     /// Returns the identity provider. All fields are empty if only API keys are supported.

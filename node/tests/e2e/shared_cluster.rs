@@ -128,6 +128,7 @@ const ON_GVISOR: &[&[TestCase]] = &[
     disks::CHECKPOINT_TESTS,
     disks::TESTS,
     e2b::TESTS,
+    e2b::images::TESTS,
     links::TESTS,
     organizations::revocation::TESTS,
     protocols::TESTS,

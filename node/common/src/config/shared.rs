@@ -15,6 +15,7 @@ const OVERRIDABLE: &[&str] = &[
     "preview_tcp",
     "default_snapshot",
     "default_labels",
+    "e2b_image_key",
     "linux_vm_class",
     "backups_optional",
 ];

@@ -29,10 +29,11 @@ pub const REGIONAL: [&str; 7] = [
     "preview_warning",
 ];
 /// The sections that the cluster can store.
-const STORABLE: [&str; 9] = [
+const STORABLE: [&str; 10] = [
     "backups_optional",
     "certificate",
     "default_labels",
+    "e2b_image_key",
     "linux_vm_class",
     "login",
     "mail",
@@ -163,6 +164,7 @@ impl StoredSettings {
         if self.has("webhooks") {
             config.webhooks = stored.webhooks;
         }
+        config.e2b_image_key = stored.e2b_image_key.or(config.e2b_image_key);
         config.linux_vm_class = stored.linux_vm_class.or(config.linux_vm_class);
         config.login = stored.login.or(config.login);
         config.mail = stored.mail.or(config.mail);

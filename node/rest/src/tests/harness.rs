@@ -88,6 +88,7 @@ impl TestApi {
                 preview_paths: false,
                 preview_warning: false,
                 default_snapshot: "base".into(),
+                e2b_image_key: Arc::new(|| None),
                 ssh_host: "127.0.0.1".into(),
                 ssh_port: 9102,
                 login: Arc::new(atoll_api_rest::OidcConfig::default),

@@ -364,8 +364,9 @@ fn rest_settings(config: &Config, replicas: &Replicas, ssh: &SshHandle) -> Resul
             (host, port.parse().unwrap_or(config.listen.ssh.port()))
         });
     let host_key = ssh.host_key().clone();
-    let settings = replicas.settings.clone();
+    let (settings, e2b_settings) = (replicas.settings.clone(), replicas.settings.clone());
     Ok(atoll_rest::RestSettings {
+        e2b_image_key: Arc::new(move || e2b_settings.current().config.e2b_image_key.clone()),
         node_id: replicas.me,
         login: Arc::new(move || reconfigure::oidc_config(&settings.current().config)),
         version: env!("CARGO_PKG_VERSION").to_owned(),

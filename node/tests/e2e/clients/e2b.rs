@@ -1,6 +1,7 @@
 //! Tests the E2B API with plain HTTP, and with the real clients in `node/tests/e2b`. Sandboxes run in the EU, and
 //! every request goes through the US node.
 
+pub mod images;
 pub mod own_cluster;
 
 use std::process::Command;

@@ -41,7 +41,7 @@ fn every_storable_section_overrides_the_file_until_it_is_unset() {
     let pairs = format!(
         "{LOGIN} mail.server=smtp://m mail.from=a@a.org names_per_region=true linux_vm_class=vm \
          webhooks.allow=10.0.0.0/8 timing.no_leader_ms=9000 default_labels=[{{image='*',labels={{a='b'}}}}] \
-         certificate.acme=https://ca certificate.names=a.org backups_optional=true"
+         certificate.acme=https://ca certificate.names=a.org backups_optional=true e2b_image_key=image"
     );
     let (stored, file) = (set(&pairs, "").unwrap(), file("webhooks.allow = ['192.0.2.1']"));
 
