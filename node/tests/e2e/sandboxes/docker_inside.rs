@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use atoll_testkit::dev::{DevCluster, Runtime};
+use atoll_testkit::dev::{DevCluster, Runtime, relaxed_timing};
 use atoll_wait::TIMEOUT;
 use reqwest::Method;
 use serde_json::json;
@@ -10,7 +10,10 @@ use serde_json::json;
 use crate::harness::internet::{Internet, TestCase};
 use crate::harness::world::{TestSandbox, World};
 
-pub const TESTS: &[TestCase] = &[("docker_runs_inside_a_sandbox_and_stays_isolated", docker_in_sandbox)];
+pub const TESTS: &[TestCase] = &[
+    ("docker_runs_inside_a_sandbox_and_stays_isolated", docker_in_sandbox),
+    ("docker_data_fails_over_with_the_disk", fails_over),
+];
 
 const CONNECT_OUTBOUND: &str = "docker run --rm small nc -w 3 203.0.113.10 443 -e true";
 
@@ -18,15 +21,7 @@ fn docker_in_sandbox(internet: &Internet) {
     let cluster = DevCluster::start(Path::new(env!("CARGO_BIN_EXE_atoll")), Runtime::Embedded, 2, "eu,eu");
     let world = World::new(cluster.unwrap_or_else(|error| panic!("{error:#}")));
     let labels = json!({ "atoll/docker": "true" });
-    let sandbox = world.create_and_wait(0, json!({ "snapshot": "atoll-docker", "labels": labels }));
-    let upload =
-        world.toolbox(1, &sandbox, Method::POST, "/files/upload-v2?path=/home/daytona/small/bin/busybox");
-    world.send(upload.body(std::fs::read("/bin/busybox").expect("busybox-static"))).expect(200);
-    run(
-        &world,
-        &sandbox,
-        "cd small/bin && chmod +x busybox && for name in sh ls cat mkdir rm touch httpd wget nc true; do ln -s busybox $name; done",
-    );
+    let sandbox = create_with_busybox(&world);
 
     survives_a_second_engine_and_a_crash(&world, &sandbox);
     runs_builds_and_composes(&world, &sandbox);
@@ -62,6 +57,46 @@ fn docker_in_sandbox(internet: &Internet) {
         (output.contains("atoll/docker=true"), output)
     });
     default_label_enables_docker(&world);
+}
+
+fn create_with_busybox(world: &World) -> TestSandbox<'_> {
+    let sandbox =
+        world.create_and_wait(0, json!({ "snapshot": "atoll-docker", "labels": { "atoll/docker": "true" } }));
+    let upload =
+        world.toolbox(1, &sandbox, Method::POST, "/files/upload-v2?path=/home/daytona/small/bin/busybox");
+    world.send(upload.body(std::fs::read("/bin/busybox").expect("busybox-static"))).expect(200);
+    run(
+        world,
+        &sandbox,
+        "cd small/bin && chmod +x busybox && for name in sh ls cat mkdir rm touch httpd wget nc true; do ln -s busybox $name; done",
+    );
+    sandbox
+}
+
+fn fails_over(_: &Internet) {
+    let atoll = Path::new(env!("CARGO_BIN_EXE_atoll"));
+    let world =
+        World::new(DevCluster::start_with(atoll, Runtime::Gvisor, 3, "eu", &relaxed_timing()).unwrap());
+    let sandbox = create_with_busybox(&world);
+    let (survivor, path) = (world.non_owner(&sandbox), format!("/sandbox/{}", sandbox.id));
+    import(&world, &sandbox);
+    let count_runs = "echo run >> /runs; echo kept > /data/note; cat /runs";
+    run(
+        &world,
+        &sandbox,
+        &format!("docker run --name counter --volume data:/data small sh -c '{count_runs}'"),
+    );
+    // On a busy machine, a reply can overtake a slow save, which suspends failover.
+    world.api(survivor, Method::POST, &format!("{path}/backup"), None).expect(200);
+
+    world.cluster.kill(sandbox.owner).unwrap();
+
+    world.eventually(TIMEOUT, || {
+        let info = world.get(survivor, &path).json();
+        (info["state"] == "started" && info["runnerId"] != world.cluster.node(sandbox.owner).id, info)
+    });
+    let check = "docker start --attach counter && docker run --rm --volume data:/data small cat /data/note";
+    assert_eq!(world.exec(survivor, &sandbox, check), (0, "run\nrun\nkept\n".to_owned()));
 }
 
 fn default_label_enables_docker(world: &World) {
