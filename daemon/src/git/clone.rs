@@ -134,7 +134,7 @@ impl CloneOperation {
         let mut git = self.git.clone();
         let address = self.effective_address(&git).await?;
         let mut call =
-            self.call(&mut git, &address, &["clone", "--quiet"])?.arg(format!("--origin={REMOTE}"));
+            self.download(&mut git, &address, &["clone", "--quiet"])?.arg(format!("--origin={REMOTE}"));
         if self.commit_id.is_some() {
             call = call.arg("--no-checkout");
         }
@@ -153,7 +153,10 @@ impl CloneOperation {
         if !has_commit(&repo, commit_id).await? {
             self.fetch(&mut repo, &address, commit_id).await?;
         }
-        repo.run(Call::new(["checkout", "--quiet", "--detach", commit_id.as_str(), "--"])).await?;
+        // Git LFS downloads files during the checkout.
+        let checkout = ["checkout", "--quiet", "--detach", commit_id.as_str(), "--"];
+        let call = self.remote_call(&mut repo, &address, &checkout)?;
+        repo.run(call).await?;
         Ok(Outcome::Cloned)
     }
 
@@ -166,17 +169,21 @@ impl CloneOperation {
                 "no commit of {searched} begins with {id}: pass the full commit id to search the whole repository"
             )));
         }
-        let call = self.call(git, address, &["fetch", "--quiet"])?;
+        let call = self.download(git, address, &["fetch", "--quiet"])?;
         git.run(call.arg("--").arg(REMOTE).arg(id)).await?;
         Ok(())
     }
 
-    fn call(&self, git: &mut Git, address: &Address, command: &[&str]) -> Result<Call, ApiError> {
+    /// Builds a call with the request's credentials and TLS setting.
+    fn remote_call(&self, git: &mut Git, address: &Address, command: &[&str]) -> Result<Call, ApiError> {
         let offer = credential_helper(git, self.credentials.as_ref(), address)?;
-        let mut call = Call::new(command.iter().copied()).credential_helper(offer);
-        if self.skip_tls_verify {
-            call = call.config("http.sslVerify=false");
-        }
+        let call = Call::new(command.iter().copied()).credential_helper(offer);
+        Ok(if self.skip_tls_verify { call.config("http.sslVerify=false") } else { call })
+    }
+
+    /// Builds a remote call that is limited to the requested depth.
+    fn download(&self, git: &mut Git, address: &Address, command: &[&str]) -> Result<Call, ApiError> {
+        let mut call = self.remote_call(git, address, command)?;
         if let Some(depth) = self.depth {
             call = call.arg(format!("--depth={depth}"));
         }
