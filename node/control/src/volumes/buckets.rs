@@ -316,7 +316,7 @@ impl ControlPlane {
         }
     }
 
-    /// Moves the mounts that refer to buckets from `create.volumes` to `create.buckets`.
+    /// Moves the mounts that refer to buckets from `create.volumes` to `create.buckets`, and checks nested mounts.
     pub(crate) async fn with_buckets(
         &self,
         caller: &Caller,
@@ -326,9 +326,25 @@ impl ControlPlane {
             self.cluster.catch_up().await;
         }
         let volumes = std::mem::take(&mut create.volumes);
-        for spec in volumes {
-            let Some(BucketView { bucket_id, record }) = self.bucket_handler.find(caller, &spec.volume)
-            else {
+        for spec in volumes.iter().cloned() {
+            let bucket = self.bucket_handler.find(caller, &spec.volume);
+            let prefix = format!("{}/", spec.path);
+            if let Some(MountSpec { path, .. }) = volumes.iter().find(|inner| inner.path.starts_with(&prefix))
+            {
+                // A bucket does not keep empty directories, so the mount point would disappear.
+                if bucket.is_some() {
+                    return Err(OpError::BadRequest(format!(
+                        "volumes: {path} is within a bucket's mount path"
+                    )));
+                }
+                if !self.cluster.is_upgraded() {
+                    return Err(OpError::Conflict(format!(
+                        "volumes: {path} cannot be within another mount until the cluster's upgrade is complete; \
+                         see `atoll cluster upgrade-status`"
+                    )));
+                }
+            }
+            let Some(BucketView { bucket_id, record }) = bucket else {
                 create.volumes.push(spec);
                 continue;
             };

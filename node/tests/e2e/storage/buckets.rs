@@ -99,6 +99,10 @@ fn shared(world: &World) {
         assert!(listed.body.contains(&volume.id) && !listed.body.contains(SECRET_KEY), "{}", listed.body);
     }
 
+    let nested = ["/a", "/a/b"].map(|path| json!({ "volumeId": "store", "mountPath": path }));
+    let refusal = world.api(0, Method::POST, "/sandbox", Some(json!({ "volumes": nested }))).expect(400).body;
+    assert!(refusal.contains("/a/b is within a bucket's mount path"), "{refusal}");
+
     let mut in_us = with_mount("store", json!({}));
     in_us["target"] = json!("us");
     let (eu_sandbox, us_sandbox) =

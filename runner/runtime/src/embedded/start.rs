@@ -1,6 +1,6 @@
 //! Starts an existing sandbox, up to the exec of its daemon.
 
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
@@ -170,8 +170,12 @@ fn launch(
             volumes.push(context.buckets.mount(bucket, owner, user_namespace)?);
         }
     }
-    let mounted: Vec<VolumeMount> =
+    let all: Vec<VolumeMount> =
         mounted.iter().chain(buckets.iter().map(|bucket| &bucket.mount)).cloned().collect();
+    // An outer mount must be attached first, or it would hide the inner one.
+    let mut ordered: Vec<(VolumeMount, OwnedFd)> = all.iter().cloned().zip(volumes).collect();
+    ordered.sort_by_key(|(mount, _)| volumes::nesting_depth(mount, &all));
+    let (mounted, volumes): (Vec<VolumeMount>, Vec<OwnedFd>) = ordered.into_iter().unzip();
     timings.mount_us = micros(step);
 
     let step = Instant::now();

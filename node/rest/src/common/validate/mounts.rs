@@ -62,12 +62,10 @@ pub fn mounts(fields: MountFields, requested: Vec<SandboxVolume>) -> Result<Vec<
     });
     let mounts = mounts.collect::<Result<Vec<_>, _>>()?;
     let paths: BTreeSet<&str> = mounts.iter().map(|mount| mount.path.as_str()).collect();
-    let nested = paths.iter().find(|path| paths.iter().any(|other| other != *path && is_within(path, other)));
-    match nested {
-        Some(path) => Err(invalid(format!("{path} is within another volume's {path_field}"))),
-        None if paths.len() < mounts.len() => Err(invalid(format!("two volumes have the same {path_field}"))),
-        None => Ok(mounts),
+    if paths.len() < mounts.len() {
+        return Err(invalid(format!("two volumes have the same {path_field}")));
     }
+    Ok(mounts)
 }
 
 /// Removes redundant slashes. Returns `None` if the path is too long or contains control characters, `.` or
@@ -119,7 +117,6 @@ mod tests {
             (vec![volume_at("/usr/local", None)], "system"),
             (vec![volume_at("/a", Some("../b"))], "subpath"),
             (vec![volume_at("/a", Some("b\0"))], "subpath"),
-            (vec![volume_at("/a", None), volume_at("/a/b", None)], "within"),
             (vec![volume_at("/a", None), volume_at("/a/", None)], "same"),
             (vec![SandboxVolume { mount_path: "/a".into(), ..SandboxVolume::default() }], "volumeId"),
             ((0..9).map(|n| volume_at(&format!("/{n}"), None)).collect(), "at most"),

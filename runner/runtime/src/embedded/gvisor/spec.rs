@@ -12,8 +12,9 @@ use super::{Program, cpu_features};
 use crate::embedded::isolation::capabilities::{COMMON, WITH_DOCKER, oci_names};
 use crate::embedded::sandbox::machine_files::{MEMORY_LIMIT_OVERRIDE, PROC_OVERRIDES, SYS_OVERRIDES};
 use crate::embedded::sandbox::record::NetworkMode;
-use crate::embedded::spawn::init::gvisor::{MACHINE_DIR, ROOTFS_DIR, SCRATCH};
+use crate::embedded::spawn::init::gvisor::{MACHINE_DIR, ROOTFS_DIR, SCRATCH, volume_dir};
 use crate::embedded::spawn::init::{DAEMON_DIR, ETC_FILES, OPEN_FILES};
+use crate::embedded::storage::volumes::nesting_depth;
 
 /// Builds the configuration. `features` are the CPU features that the sandbox sees.
 pub(super) fn build(program: &Program<'_>, build: &Build, root: &OwnedFd, features: &[String]) -> Value {
@@ -39,7 +40,7 @@ pub(super) fn build(program: &Program<'_>, build: &Build, root: &OwnedFd, featur
     // These are already mounted in the root. Declare them to gVisor, or the sandbox could delete their mount
     // points.
     let rebind = |path: &str, access: &str| {
-        mount(path, "bind", &format!("/{ROOTFS_DIR}{path}"), &["bind", "nosuid", "nodev", access])
+        mount(path, "bind", &source(program, path), &["bind", "nosuid", "nodev", access])
     };
     let files = ETC_FILES.map(|name| rebind(&format!("/etc/{name}"), "rw"));
     let volumes =
@@ -57,7 +58,7 @@ pub(super) fn build(program: &Program<'_>, build: &Build, root: &OwnedFd, featur
     }
     // Only the included build knows this annotation, which names the source of a mount.
     for volume in program.shared_volumes {
-        annotations.insert(format!("dev.gvisor.volume:/{ROOTFS_DIR}{}", volume.path), "true".to_owned());
+        annotations.insert(format!("dev.gvisor.volume:{}", source(program, &volume.path)), "true".to_owned());
     }
     if program.docker && build.is_included() {
         annotations.insert("dev.gvisor.layers-dir".to_owned(), DOCKER_DATA.to_owned());
@@ -94,6 +95,18 @@ pub(super) fn build(program: &Program<'_>, build: &Build, root: &OwnedFd, featur
         "annotations": annotations,
         "linux": { "namespaces": namespaces },
     })
+}
+
+/// Returns where `runsc` finds the mount that the sandbox has at `path`.
+///
+/// The path of a nested volume leads through files that other sandboxes can replace with symlinks, which `runsc` would
+/// follow out of the sandbox's root. Without nesting, the copies are not used, because an older zygote makes none.
+fn source(program: &Program<'_>, path: &str) -> String {
+    let has_nested = program.volumes.iter().any(|volume| nesting_depth(volume, program.volumes) > 0);
+    match program.volumes.iter().position(|volume| volume.path == path) {
+        Some(index) if has_nested => format!("/{}", volume_dir(index)),
+        _ => format!("/{ROOTFS_DIR}{path}"),
+    }
 }
 
 fn mount(destination: &str, kind: &str, source: &str, options: &[&str]) -> Value {

@@ -131,9 +131,17 @@ fn start_sandbox(
         return Err(io::Error::from(io::ErrorKind::InvalidInput)).step("read the runner's descriptors");
     };
     rustix::system::sethostname(request.hostname.as_bytes()).step("set the host name")?;
+    rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
     let volumes: Vec<(&str, OwnedFd)> = request.volumes.iter().map(String::as_str).zip(volumes).collect();
     root::populate(&root, &volumes, &program_dir, &etc)?;
-    request.launch.enter_root(&root, &etc, &kernel_mounts, &pseudo_mounts, request.shared_memory_bytes)?;
+    request.launch.enter_root(
+        &root,
+        &etc,
+        &volumes,
+        &kernel_mounts,
+        &pseudo_mounts,
+        request.shared_memory_bytes,
+    )?;
     drop(kernel_mounts);
 
     let null = rustix::fs::open(
@@ -157,7 +165,6 @@ fn start_sandbox(
     let hard = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX).min(OPEN_FILES.1);
     let files = Rlimit { current: Some(hard.min(OPEN_FILES.0)), maximum: Some(hard) };
     setrlimit(Resource::Nofile, files).step("limit open files")?;
-    rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
     request.launch.exec(request, filters)
 }
 

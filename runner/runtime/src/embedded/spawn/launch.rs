@@ -51,6 +51,7 @@ impl Launch {
         &self,
         root: &OwnedFd,
         etc: &OwnedFd,
+        volumes: &[(&str, OwnedFd)],
         mounts: &[OwnedFd],
         pseudo_mounts: &PseudoMounts,
         shared_memory_bytes: u64,
@@ -58,7 +59,7 @@ impl Launch {
         match (self, mounts) {
             (Launch::Daemon, []) => root::enter_root(root, etc, pseudo_mounts, shared_memory_bytes),
             (Launch::Gvisor(command), [binaries]) => {
-                gvisor::enter_root(root, binaries, etc, pseudo_mounts, &command.spec)
+                gvisor::enter_root(root, binaries, etc, volumes, pseudo_mounts, &command.spec)
             }
             (Launch::Vm { .. }, [vmm_root, components]) => {
                 vm::enter_root(root, [vmm_root, components], etc, pseudo_mounts)

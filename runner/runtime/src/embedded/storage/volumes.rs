@@ -93,19 +93,34 @@ pub(crate) fn mounts(
     let user_id = user_id(root, user).map_err(host("find a sandbox's user"))?;
     let userns =
         create_user_namespace(&id_map(root_id, user_id)).map_err(host("create a volume's ID mapping"))?;
+    // A read-only mount may need a directory that a writable mount creates.
+    for (requested, dir) in requested.iter().zip(dirs).filter(|(requested, _)| !requested.read_only) {
+        open_source(requested, dir)?;
+    }
     let mounts = requested.iter().zip(dirs).map(|(requested, dir)| {
-        let volume_dir = open(data_dir(dir), DIR_FLAGS, Mode::empty())
-            .and_then(|volume| open_subdir(volume, &requested.sub_path, requested.read_only))
-            .map_err(|error| match error {
-                Errno::LOOP | Errno::NOTDIR | Errno::XDEV | Errno::NOENT => RuntimeError::Spec(format!(
-                    "{} is not a directory of the volume {}",
-                    requested.sub_path, requested.name
-                )),
-                error => RuntimeError::Host(format!("cannot open a directory of a volume: {error}")),
-            })?;
-        idmapped(&volume_dir, userns.as_fd(), requested.read_only).map_err(host("mount a volume"))
+        idmapped(&open_source(requested, dir)?, userns.as_fd(), requested.read_only)
+            .map_err(host("mount a volume"))
     });
     mounts.collect()
+}
+
+fn open_source(requested: &VolumeMount, dir: &Path) -> Result<OwnedFd, RuntimeError> {
+    open(data_dir(dir), DIR_FLAGS, Mode::empty())
+        .and_then(|volume| open_subdir(volume, &requested.sub_path, requested.read_only))
+        .map_err(|error| match error {
+            Errno::LOOP | Errno::NOTDIR | Errno::XDEV | Errno::NOENT => RuntimeError::Spec(format!(
+                "{} is not a directory of the volume {}",
+                requested.sub_path, requested.name
+            )),
+            error => RuntimeError::Host(format!("cannot open a directory of a volume: {error}")),
+        })
+}
+
+/// Returns how many of `all` contain the mount point of `mount`.
+pub(crate) fn nesting_depth(mount: &VolumeMount, all: &[VolumeMount]) -> usize {
+    all.iter()
+        .filter(|outer| outer.path != mount.path && Path::new(&mount.path).starts_with(&outer.path))
+        .count()
 }
 
 /// Opens a subdirectory of a volume, creating it unless the mount is read-only. The contents are untrusted,

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::{fs, io};
 
 use rustix::fs::{AtFlags, Mode, OFlags, chmodat, mkdirat, openat};
-use rustix::mount::MountAttrFlags;
+use rustix::mount::{MountAttrFlags, OpenTreeFlags, open_tree};
 use rustix::thread::set_no_new_privs;
 use serde::{Deserialize, Serialize};
 
@@ -44,12 +44,18 @@ pub(crate) struct GvisorCommand {
     pub(crate) spec: String,
 }
 
+/// Returns the directory that has a copy of a volume's mount, without the mounts within it.
+pub(crate) fn volume_dir(index: usize) -> String {
+    format!("volume-{index}")
+}
+
 /// Builds the root file system for `runsc` and pivots into it. `root` must already be populated, and
 /// `machine` holds the generated CPU and memory files.
 pub(crate) fn enter_root(
     root: &OwnedFd,
     binaries: &OwnedFd,
     machine: &OwnedFd,
+    volumes: &[(&str, OwnedFd)],
     pseudo_mounts: &PseudoMounts,
     spec: &str,
 ) -> Result<(), Fault> {
@@ -75,6 +81,13 @@ pub(crate) fn enter_root(
         (machine, MACHINE_DIR),
     ] {
         attach_at(mount, &runsc_root, name).step("attach a directory for gVisor")?;
+    }
+    for (index, (_, volume)) in volumes.iter().enumerate() {
+        let name = volume_dir(index);
+        mkdirat(&runsc_root, &name, Mode::from_raw_mode(0o755)).step("create a directory for gVisor")?;
+        let copy = open_tree(volume, "", root::CLONE | OpenTreeFlags::AT_EMPTY_PATH)
+            .step("clone a volume's mount")?;
+        attach_at(&copy, &runsc_root, &name).step("attach a volume for gVisor")?;
     }
     root::pivot_into(&runsc_root)?;
     // Not every kernel has huge pages.

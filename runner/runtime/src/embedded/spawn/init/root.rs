@@ -5,7 +5,8 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 
 use rustix::fs::{
-    AtFlags, CWD, FileType, Mode, OFlags, ResolveFlags, fstat, mkdirat, openat2, statat, unlinkat,
+    AtFlags, CWD, FileType, Gid, Mode, OFlags, ResolveFlags, Uid, chownat, fstat, mkdirat, openat2, statat,
+    unlinkat,
 };
 use rustix::io::Errno;
 use rustix::mount::{
@@ -25,7 +26,8 @@ use crate::embedded::sys::mount_setattr;
 pub const DAEMON_DIR: &str = ".atoll";
 pub const ETC_FILES: [&str; 3] = ["hosts", "hostname", "resolv.conf"];
 
-const CLONE: OpenTreeFlags = OpenTreeFlags::OPEN_TREE_CLOEXEC.union(OpenTreeFlags::OPEN_TREE_CLONE);
+pub(super) const CLONE: OpenTreeFlags =
+    OpenTreeFlags::OPEN_TREE_CLOEXEC.union(OpenTreeFlags::OPEN_TREE_CLONE);
 const ONTO: MoveMountFlags =
     MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH.union(MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH);
 
@@ -124,13 +126,39 @@ pub(crate) fn pivot_into(root: &OwnedFd) -> Result<(), Fault> {
     chdir("/").step("enter the root")
 }
 
-/// Mounts a volume, creating missing parent directories.
+/// Mounts a volume, possibly within one that is already attached.
 fn attach_volume(root: &OwnedFd, path: &str, volume: &OwnedFd) -> Result<(), Fault> {
     let mut target = root.try_clone().step("copy a descriptor")?;
     for name in path.split('/').filter(|name| !name.is_empty()) {
-        target = ensure_dir(&target, name, path)?;
+        target = ensure_inherited_dir(&target, name).map_err(|error| match error {
+            Errno::LOOP | Errno::NOTDIR => Fault::bad_image(format!(
+                "cannot mount a volume at {path}, because {name} is not a directory"
+            )),
+            Errno::ROFS => Fault::bad_image(format!(
+                "{path} does not exist in the read-only volume that contains it; create the directory first"
+            )),
+            error => Fault { image: false, reason: format!("cannot create {path}: {error}") },
+        })?;
     }
     move_mount(volume, "", &target, "", ONTO).step("attach a volume")
+}
+
+/// Opens a subdirectory, crossing into a mount if there is one. If the directory is missing, it is created with the
+/// owner of `parent`, so that a mount at `~/.cache/pip` leaves `~/.cache` to the user.
+fn ensure_inherited_dir(parent: &OwnedFd, name: &str) -> Result<OwnedFd, Errno> {
+    let is_new = match mkdirat(parent, name, Mode::from_raw_mode(0o755)) {
+        Ok(()) => true,
+        Err(Errno::EXIST) => false,
+        Err(error) => return Err(error),
+    };
+    let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    let dir = openat2(parent, name, flags, Mode::empty(), no_symlinks() - ResolveFlags::NO_XDEV)?;
+    if is_new {
+        let owner = fstat(parent)?;
+        let (uid, gid) = (Uid::from_raw(owner.st_uid), Gid::from_raw(owner.st_gid));
+        chownat(&dir, "", Some(uid), Some(gid), AtFlags::EMPTY_PATH)?;
+    }
+    Ok(dir)
 }
 
 fn attach_shared_memory(dev: &OwnedFd, bytes: u64) -> Result<(), Fault> {
@@ -146,22 +174,13 @@ fn no_symlinks() -> ResolveFlags {
 
 /// Opens a top-level directory, creating it if needed.
 pub(crate) fn ensure_top_level_dir(root: &OwnedFd, name: &str) -> Result<OwnedFd, Fault> {
-    ensure_dir(root, name, &format!("/{name}"))
-}
-
-/// Opens a subdirectory of `parent`, creating it if needed. `path` is only used in errors.
-fn ensure_dir(parent: &OwnedFd, name: &str, path: &str) -> Result<OwnedFd, Fault> {
-    match mkdirat(parent, name, Mode::from_raw_mode(0o755)) {
+    let path = format!("/{name}");
+    match mkdirat(root, name, Mode::from_raw_mode(0o755)) {
         Ok(()) | Err(Errno::EXIST) => {}
         Err(error) => return Err(error).step(&format!("create {path}")),
     }
-    let opened = openat2(
-        parent,
-        name,
-        OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC,
-        Mode::empty(),
-        no_symlinks(),
-    );
+    let opened =
+        openat2(root, name, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty(), no_symlinks());
     opened.map_err(|error| match error {
         Errno::LOOP | Errno::NOTDIR | Errno::XDEV => {
             Fault::bad_image(format!("{path} of the image is not a directory"))
