@@ -102,7 +102,7 @@ async fn start_run(state: &ChannelState, run: &RunProgram) -> io::Result<(Proces
     let [program, args @ ..] = run.argv.as_slice() else {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "argv is empty"));
     };
-    let account = state.sandbox.accounts().resolve(&run.user).map_err(io::Error::other)?;
+    let account = state.sandbox.accounts().resolve_for_build(&run.user).map_err(io::Error::other)?;
     let env = ProgramEnv::for_build_step(run.env.clone(), &account);
     let cwd = PathBuf::from(&run.work_dir);
     std::fs::create_dir_all(&cwd)

@@ -80,6 +80,14 @@ impl Accounts {
         Ok(account)
     }
 
+    /// Like [`Accounts::resolve`], but a UID without an entry gets the group root, as in BuildKit.
+    pub fn resolve_for_build(&self, user: &str) -> Result<Account, AccountError> {
+        match user.parse::<u32>() {
+            Ok(uid) if self.users().all(|entry| entry.uid != uid) => self.resolve(&format!("{user}:0")),
+            _ => self.resolve(user),
+        }
+    }
+
     /// Returns the user's name, or the numeric ID if it has no entry.
     pub fn user_name(&self, uid: u32) -> String {
         self.users()

@@ -3,9 +3,11 @@
 //! ```text
 //! lines           joins continuation lines and extracts here-documents        ┐
 //! word_expansion  expands $X, ${X:-d}, quotes and escapes                     │ pure
-//! dockerfile      parses and validates the whole Dockerfile up front          │
+//! instruction     parses one instruction and its flags                        │
+//! dockerfile      splits the Dockerfile into stages, and checks those needed  │
 //! plan            derives a stage's steps from its base's configuration       ┘
-//! tree            merged view of a stack of tars, without unpacking; `copy` builds COPY layers from it
+//! tree            merged view of a stack of tars, without unpacking
+//! copy            writes the files that `selection` finds in a tree to a `layer_builder`
 //! mounts          provides the contents of RUN --mount and decides which writes persist
 //! executor        runs the steps on a `BuildHost`, skipping cached steps
 //! host            interface to the node; `atoll_reconciler::build_host` runs each RUN in a sandbox
@@ -16,11 +18,17 @@
 
 mod dockerfile;
 mod error;
+mod flags;
+mod healthcheck;
+mod instruction;
 mod lines;
 mod mount_flag;
 mod parameter_expansion;
 #[cfg(feature = "node")]
 mod plan;
+mod platform;
+#[cfg(feature = "node")]
+mod settings;
 mod word_expansion;
 
 #[cfg(feature = "node")]
@@ -28,12 +36,18 @@ mod accounts;
 #[cfg(feature = "node")]
 mod archive;
 #[cfg(feature = "node")]
+mod chmod;
+#[cfg(feature = "node")]
 mod copy;
+#[cfg(feature = "node")]
+mod layer_builder;
 #[cfg(feature = "node")]
 mod mounts;
 mod pattern;
 #[cfg(feature = "node")]
 mod preselected;
+#[cfg(feature = "node")]
+mod selection;
 #[cfg(feature = "node")]
 mod tree;
 
@@ -73,7 +87,6 @@ pub fn base_image(dockerfile: &str) -> Result<Option<String>, BuildError> {
 
 #[cfg(feature = "node")]
 pub use builds::{BuildLimits, BuildState, Builds, StartError};
-pub use dockerfile::Network;
 #[cfg(feature = "node")]
 pub use downloads::Downloads;
 pub use error::BuildError;
@@ -81,6 +94,7 @@ pub use error::BuildError;
 pub use executor::{BuildRequest, build};
 #[cfg(feature = "node")]
 pub use host::{AnonymousAccess, AuthorizedBase, BaseAccess, BaseImage, BuildHost, RunOutput, StepOutput};
+pub use instruction::Network;
 #[cfg(feature = "node")]
 pub use log::BuildLog;
 #[cfg(feature = "node")]

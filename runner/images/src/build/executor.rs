@@ -8,20 +8,22 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use atoll_api::isolation::Isolation;
+use atoll_api::percent;
 use atoll_runtime::{AsyncKeyGuard, Compression, Digest, Image, ImageConfig, Layer};
 
 use super::BuildError;
 use super::archive::context_compression;
-use super::copy::{Fetched, Selection, select, write_copy, write_dir};
-use super::dockerfile::{Base, InstructionKind, Program, read};
+use super::copy::{Fetched, write_copy, write_dir};
+use super::dockerfile::{Base, Program, read};
 use super::host::{BaseAccess, BaseImage, BuildHost, StepOutput};
 use super::key::Key;
 use super::log::BuildLog;
 use super::mount_flag::{Mount, MountKind, Sharing};
 use super::mounts::{ResolvedMount, split, write_cache, write_mounts};
 use super::oci::config_json;
-use super::pattern::{IGNORE_BYTES_MAX, IGNORE_FILE, Ignore};
-use super::plan::{Action, CopyStep, RunStep, StageConfig, Step};
+use super::pattern::{IGNORE_BYTES_MAX, IGNORE_FILE, Ignore, clean};
+use super::plan::{Action, CopyStep, DirStep, RunStep, StageConfig, Step};
+use super::selection::{Selection, select};
 use super::tree::{Hashing, Kind, TarKind, Tree, sha256_of};
 
 /// The largest layer that WORKDIR searches by itself before it indexes the whole image.
@@ -48,7 +50,6 @@ pub async fn build(
     log: &BuildLog,
 ) -> Result<Image, BuildError> {
     let program = read(&request.dockerfile, &request.build_args)?;
-    let needed = needed_stages(&program);
     let last = program.stages.len() - 1;
     let contexts: std::io::Result<Vec<File>> = request.contexts.iter().map(File::try_clone).collect();
     let contexts = contexts.map_err(|error| BuildError::io("open a context", error))?;
@@ -66,41 +67,19 @@ pub async fn build(
         stages: HashMap::new(),
         images: HashMap::new(),
         step: 0,
-        steps: needed.iter().map(|index| program.stages[*index].instructions.len() + 1).sum(),
+        steps: 0,
     };
-    for index in needed {
-        executor.stage(index).await?;
-    }
+    executor.stage_with_dependencies(last).await?;
     let stage = executor.stages.remove(&last).ok_or_else(|| BuildError::at(1, "no stage to build"))?;
     host.add_image(config_json(&stage.config, &stage.layers), &stage.layers).await
-}
-
-/// Returns the last stage and its dependencies, in Dockerfile order.
-fn needed_stages(program: &Program) -> BTreeSet<usize> {
-    let mut needed = BTreeSet::new();
-    let mut todo = vec![program.stages.len() - 1];
-    while let Some(index) = todo.pop() {
-        if !needed.insert(index) {
-            continue;
-        }
-        let stage = &program.stages[index];
-        let copied = stage.instructions.iter().flat_map(|instruction| match &instruction.kind {
-            InstructionKind::Copy(copy) => copy.from.iter().collect(),
-            InstructionKind::Run(run) => run.mounts.iter().filter_map(|mount| mount.from.as_ref()).collect(),
-            _ => Vec::new(),
-        });
-        todo.extend(copied.chain([&stage.base]).filter_map(|base| match base {
-            Base::Stage(index) => Some(*index),
-            Base::Image(_) | Base::Scratch => None,
-        }));
-    }
-    needed
 }
 
 /// The state of a stage so far.
 #[derive(Clone)]
 struct Built {
     config: StageConfig,
+    /// The build arguments that a stage passes on. An image has none.
+    args: BTreeMap<String, String>,
     layers: Vec<Layer>,
     /// A hash of the layers and everything that they depend on.
     chain: Digest,
@@ -128,6 +107,17 @@ struct Executor<'a> {
 }
 
 impl Executor<'_> {
+    async fn stage_with_dependencies(&mut self, target: usize) -> Result<(), BuildError> {
+        let mut needed = self.program.needed_stages(target)?;
+        needed.retain(|index| !self.stages.contains_key(index));
+        self.steps +=
+            needed.iter().map(|index| self.program.stages[*index].instructions.len() + 1).sum::<usize>();
+        for index in needed {
+            self.stage(index).await?;
+        }
+        Ok(())
+    }
+
     async fn stage(&mut self, index: usize) -> Result<(), BuildError> {
         let stage = &self.program.stages[index];
         let name = stage.name.as_ref().map(|name| format!(" AS {name}")).unwrap_or_default();
@@ -138,14 +128,22 @@ impl Executor<'_> {
         };
         self.log_step(&format!("FROM {base}{name}"), &[]);
         let mut built = self.base(&stage.base, stage.line).await?;
-        let plan = self.program.plan(index, &built.config, self.build_args)?;
+        let plan = self.program.plan(index, &built.config, &built.args, self.build_args)?;
         // The plan also has the base's ONBUILD instructions.
         self.steps += plan.steps.len() - stage.instructions.len();
+        // Those may read earlier stages that nothing else needs.
+        for source in plan.steps.iter().flat_map(|step| step.action.sources()).collect::<Vec<_>>() {
+            if let Base::Stage(source) = source
+                && !self.stages.contains_key(source)
+            {
+                Box::pin(self.stage_with_dependencies(*source)).await?;
+            }
+        }
         for step in &plan.steps {
             self.log_step(&step.text, &step.notes);
             self.execute_step(step, &mut built).await?;
         }
-        built.config = plan.config;
+        (built.config, built.args) = (plan.config, plan.args);
         self.stages.insert(index, built);
         Ok(())
     }
@@ -169,6 +167,7 @@ impl Executor<'_> {
                 let layers = Vec::new();
                 Ok(Built {
                     config: StageConfig::default(),
+                    args: BTreeMap::new(),
                     chain: Key::base(&self.owner, &layers),
                     layers,
                     tree: None,
@@ -184,7 +183,7 @@ impl Executor<'_> {
                     error => error,
                 })?;
                 let chain = Key::base(&self.owner, &image.layers);
-                let built = Built { config, layers: image.layers, chain, tree: None };
+                let built = Built { config, args: BTreeMap::new(), layers: image.layers, chain, tree: None };
                 self.images.insert(reference.clone(), built.clone());
                 Ok(built)
             }
@@ -195,7 +194,7 @@ impl Executor<'_> {
         let line = step.line;
         let (key, inputs) = match &step.action {
             Action::Configure => return Ok(()),
-            Action::MakeDir(path) => (Key::dir(&built.chain, path), StepInputs::Nothing),
+            Action::MakeDir(dir) => (Key::dir(&built.chain, dir), StepInputs::Nothing),
             Action::Run(run) => {
                 let (mut mount_digests, mut sources) = (Vec::new(), Vec::new());
                 for mount in &run.mounts {
@@ -222,7 +221,7 @@ impl Executor<'_> {
             }
             None => {
                 let output = match (&step.action, inputs) {
-                    (Action::MakeDir(path), _) => self.make_dir(path.clone(), line, built).await?,
+                    (Action::MakeDir(dir), _) => self.make_dir(dir.clone(), line, built).await?,
                     (Action::Copy(copy), StepInputs::Copy(source, fetched)) => {
                         let (copy, source) = (copy.clone(), self.source_tree(source).await?);
                         let write = move |image: &Tree, out: &mut File| {
@@ -247,7 +246,7 @@ impl Executor<'_> {
 
     async fn make_dir(
         &mut self,
-        path: String,
+        step: DirStep,
         line: usize,
         built: &mut Built,
     ) -> Result<StepOutput, BuildError> {
@@ -256,7 +255,8 @@ impl Executor<'_> {
             && top.blob_bytes <= TOP_LAYER_BYTES_MAX
         {
             let (blob, compression) = (self.host.open(top).await?, top.compression);
-            let (mut tree, dir) = (Tree::new(self.scratch.clone()), path.trim_start_matches('/').to_owned());
+            let (mut tree, dir) =
+                (Tree::new(self.scratch.clone()), step.path.trim_start_matches('/').to_owned());
             let has_dir = blocking(move || {
                 // A layer with hard links into lower layers cannot be read by itself.
                 let applied = tree.apply_tar(blob, compression, TarKind::Layer, Hashing::Disabled);
@@ -266,7 +266,7 @@ impl Executor<'_> {
                 return Ok(None);
             }
         }
-        self.create_layer(built, move |image, out| write_dir(&path, line, image, out)).await
+        self.create_layer(built, move |image, out| write_dir(&step, line, image, out)).await
     }
 
     /// Runs a command on `layers`. `id` must uniquely identify these layers.
@@ -325,8 +325,11 @@ impl Executor<'_> {
         }
         // Mounts may be nested, and the outer mount must come first.
         resolved.sort_by(|a, b| a.mount.target.cmp(&b.mount.target));
-        let keys: Vec<Option<Digest>> =
-            resolved.iter().map(|resolved| caches.get(&resolved.mount.target).copied()).collect();
+        let key_to_save = |ResolvedMount { mount, .. }: &ResolvedMount| match mount.kind {
+            MountKind::Cache { is_read_only: false, .. } => caches.get(&mount.target).copied(),
+            _ => None,
+        };
+        let keys: Vec<Option<Digest>> = resolved.iter().map(key_to_save).collect();
 
         let (image, line) = (self.tree(built).await?, step.line);
         let lower = image.clone();
@@ -366,8 +369,10 @@ impl Executor<'_> {
     /// target.
     async fn lock_caches(&self, run: &RunStep) -> (Vec<AsyncKeyGuard<Digest>>, BTreeMap<String, Digest>) {
         let named = run.mounts.iter().filter_map(|mount| match &mount.kind {
-            MountKind::Cache { id, sharing, .. } => {
-                Some((Key::cache_mount(&self.owner, id), (*sharing, &mount.target)))
+            MountKind::Cache { id, sharing, mode, uid, gid, .. } => {
+                // A user could not write to the cache that another user has filled.
+                let name = format!("{mode:o} {uid}:{gid} {id}");
+                Some((Key::cache_mount(&self.owner, &name), (*sharing, &mount.target)))
             }
             MountKind::Bind | MountKind::Tmpfs => None,
         });
@@ -441,7 +446,7 @@ impl Executor<'_> {
         let context = tree.clone();
         let digest = blocking(move || {
             let bind = ResolvedMount::resolve(bind, tree.clone(), line)?;
-            Key::context_mount(&Selection::single(&tree, bind.source))
+            Key::context_mount(&Selection::single(&tree, &bind.source))
         });
         Ok((digest.await?, Some(Source::Context(context))))
     }
@@ -450,10 +455,6 @@ impl Executor<'_> {
     async fn fetch(&self, line: usize, copy: &CopyStep) -> Result<Vec<Fetched>, BuildError> {
         let mut all = Vec::with_capacity(copy.urls.len());
         for url in &copy.urls {
-            let name = file_name(url).or_else(|| (!copy.dest.is_dir).then(|| "download".to_owned()));
-            let name = name.ok_or_else(|| {
-                BuildError::at(line, format!("{url} names no file: end the destination with a name"))
-            })?;
             let content = tempfile::tempfile_in(&self.scratch).map_err(scratch_error)?;
             let egress = self.access.egress_policy().map_err(BuildError::Host)?;
             let fetched = self.host.fetch(url, &egress, content.try_clone().map_err(scratch_error)?).await;
@@ -472,7 +473,7 @@ impl Executor<'_> {
                 let reason = format!("ADD --checksum: {url} is {found} and not {expected}");
                 return Err(BuildError::at(line, reason));
             }
-            all.push(Fetched { name, content, mtime_s, sha256 });
+            all.push(Fetched { name: file_name(url), content, mtime_s, sha256 });
         }
         Ok(all)
     }
@@ -615,11 +616,13 @@ fn without_ignored(mut context: Tree) -> Result<Tree, BuildError> {
     Ok(context)
 }
 
-/// Returns the last segment of a URL's path.
-fn file_name(url: &str) -> Option<String> {
-    let url: reqwest::Url = url.parse().ok()?;
-    let name = url.path_segments()?.next_back()?.to_owned();
-    (!name.is_empty() && name != "." && name != "..").then_some(name)
+/// Returns the last segment of a URL's path, or BuildKit's name for a download without one.
+fn file_name(url: &str) -> String {
+    let url = url.parse::<reqwest::Url>().ok();
+    let path = url.as_ref().map_or("", reqwest::Url::path);
+    let path = clean(&percent::decode(path).unwrap_or_else(|| path.to_owned()));
+    let name = path.rsplit('/').next().filter(|name| !name.is_empty() && !name.contains('\0'));
+    name.unwrap_or("__unnamed__").to_owned()
 }
 
 fn scratch_error(error: std::io::Error) -> BuildError {

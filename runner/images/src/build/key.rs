@@ -4,13 +4,14 @@ use atoll_runtime::{Digest, Layer};
 use ring::digest::{Context, SHA256};
 
 use super::BuildError;
-use super::copy::{Fetched, Selection};
-use super::dockerfile::Network;
+use super::copy::Fetched;
 use super::host::StepOutput;
-use super::plan::{CopyStep, RunStep};
+use super::instruction::Network;
+use super::plan::{CopyStep, DirStep, RunStep};
+use super::selection::Selection;
 
 /// Must change whenever the same step starts to produce a different layer.
-const CACHE_VERSION: &[u8] = b"atoll build 2";
+const CACHE_VERSION: &[u8] = b"atoll build 3";
 
 pub struct Key(Context);
 
@@ -33,10 +34,10 @@ impl Key {
         key.digest()
     }
 
-    pub fn dir(parent: &Digest, path: &str) -> Digest {
+    pub fn dir(parent: &Digest, dir: &DirStep) -> Digest {
         let mut key = Key::new("dir");
         key.field(parent.to_string().as_bytes());
-        key.field(path.as_bytes());
+        key.list([&dir.path].into_iter().chain(&dir.owner).map(String::as_str));
         key.digest()
     }
 
@@ -117,14 +118,9 @@ impl Key {
         let mut key = Key::new(kind);
         key.field(parent.to_string().as_bytes());
         key.list(copy.inline.iter().flat_map(|(name, body)| [name.as_str(), body]));
-        let flags = format!("{:?} {:?} {:?} {}", copy.dest, copy.chown, copy.chmod, copy.unpack);
-        key.field(flags.as_bytes());
-        if copy.parents || !copy.exclude.is_empty() {
-            key.field(format!("{} {:?}", copy.parents, copy.exclude).as_bytes());
-        }
-        if copy.archive.is_some() {
-            key.field(b"archive");
-        }
+        let CopyStep { dest, chown, chmod, link, unpack, unpack_urls, parents, exclude, archive, .. } = copy;
+        let flags = (dest, chown, chmod, link, unpack, unpack_urls, parents, exclude, archive.is_some());
+        key.field(format!("{flags:?}").as_bytes());
         key
     }
 

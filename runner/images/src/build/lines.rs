@@ -1,13 +1,8 @@
-//! Joins continuation lines and extracts here-documents, so that the parser sees one line per instruction.
-//! The parser crate only recognizes a here-document as the first word of a RUN.
-//!
-//! Removed lines are replaced with blank lines to preserve line numbers.
+//! Splits a Dockerfile into instructions: reads its directives, joins continuation lines, drops comments and extracts
+//! here-documents.
 
 use super::BuildError;
-use super::word_expansion::{Quotes, split};
-
-/// Placeholder for the `<<` of an extracted here-document.
-pub const HEREDOC_MARKER: &str = "\u{1}\u{1}";
+use super::word_expansion::{Quotes, Words, split};
 
 /// Size limit, well above any handwritten Dockerfile.
 pub const DOCKERFILE_BYTES_MAX: usize = 1 << 20;
@@ -22,20 +17,19 @@ pub struct HereDoc {
     pub expand: bool,
 }
 
+/// One instruction.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Joined {
-    /// The joined text, with the original line numbers.
+pub struct Line {
+    /// The number of the instruction's first line, starting at 1.
+    pub number: usize,
     pub text: String,
-    /// Here-documents with the 1-based line number of their instruction.
-    pub here_docs: Vec<(usize, HereDoc)>,
-    pub escape: char,
+    pub here_docs: Vec<HereDoc>,
 }
 
-impl Joined {
-    /// Returns the 1-based line number of byte offset `at`.
-    pub fn line_of(&self, at: usize) -> usize {
-        1 + self.text.as_bytes()[..at.min(self.text.len())].iter().filter(|byte| **byte == b'\n').count()
-    }
+#[derive(Debug, PartialEq, Eq)]
+pub struct Joined {
+    pub lines: Vec<Line>,
+    pub escape: char,
 }
 
 pub fn join(text: &str) -> Result<Joined, BuildError> {
@@ -49,48 +43,32 @@ pub fn join(text: &str) -> Result<Joined, BuildError> {
     } else {
         atoll_api::text::normalize_newlines(text)
     };
-    if let Some(at) = text.find(['\u{0}', '\u{1}']) {
+    if let Some(at) = text.find('\0') {
         let line = 1 + text[..at].matches('\n').count();
         return Err(BuildError::at(line, "a control character in the text"));
     }
-    let escape = parse_escape_directive(text);
-    let lines: Vec<&str> = text.split('\n').map(|line| line.strip_suffix('\r').unwrap_or(line)).collect();
-    let mut joined = Joined { text: String::with_capacity(text.len()), here_docs: Vec::new(), escape };
-    let mut at = 0;
-    while at < lines.len() {
-        let first = at;
-        let mut logical = String::new();
-        loop {
-            let line = lines[at];
-            at += 1;
-            let is_first = at == first + 1;
-            // Inside a continued instruction, comments and empty lines are dropped.
-            if !is_first && (is_comment(line) || line.trim().is_empty()) {
-                if at == lines.len() {
-                    break;
-                }
-                continue;
-            }
-            let (content, continues) = match strip_continuation(line, escape) {
-                Some(content) if !(is_first && is_comment(line)) => (content, true),
-                _ => (line, false),
-            };
-            logical.push_str(content);
-            if !continues || at == lines.len() {
-                break;
-            }
+    let escape = read_directives(text)?;
+    let is_code = |(line, _): &(&str, usize)| !is_comment(line) && !line.trim().is_empty();
+    let mut physical = text.split('\n').map(|line| line.trim_end_matches('\r')).zip(1..);
+    let mut lines = Vec::new();
+    while let Some((mut part, number)) = physical.find(is_code) {
+        let mut text = String::new();
+        while let Some(content) = strip_continuation(part, escape) {
+            text.push_str(content);
+            part = physical.find(is_code).map_or("", |(line, _)| line);
         }
-        at = extract_here_docs(&mut joined, &mut logical, &lines, first, at)?;
-        joined.text.push_str(rewrite_empty_entrypoint(&logical));
-        joined.text.push_str(&"\n".repeat(at - first));
+        text.push_str(part);
+        let here_docs = read_here_docs(&text, &mut physical.by_ref().map(|(line, _)| line))
+            .map_err(|reason| BuildError::at(number, reason))?;
+        lines.push(Line { number, text: text.trim().to_owned(), here_docs });
     }
-    Ok(joined)
+    Ok(Joined { lines, escape })
 }
 
-/// The parser crate rejects `ENTRYPOINT []`, so this substitutes the other form that clears the entrypoint.
-fn rewrite_empty_entrypoint(line: &str) -> &str {
-    let characters = line.chars().filter(|c| !c.is_whitespace()).map(|c| c.to_ascii_uppercase());
-    if characters.eq("ENTRYPOINT[]".chars()) { r#"ENTRYPOINT [""]"# } else { line }
+/// Splits text into its first word and the remainder.
+pub fn first_word(text: &str) -> (&str, &str) {
+    let text = text.trim();
+    text.split_once(char::is_whitespace).map_or((text, ""), |(word, rest)| (word, rest.trim_start()))
 }
 
 fn is_comment(line: &str) -> bool {
@@ -103,72 +81,91 @@ fn strip_continuation(line: &str, escape: char) -> Option<&str> {
     (!content.ends_with(escape)).then_some(content)
 }
 
-/// Reads the `escape` directive, the only one that changes how lines are joined.
-fn parse_escape_directive(text: &str) -> char {
-    for line in text.lines() {
+/// Checks the parser directives and returns the escape character.
+fn read_directives(text: &str) -> Result<char, BuildError> {
+    let (mut escape, mut seen) = ('\\', Vec::new());
+    for (line, number) in text.lines().zip(1..) {
         let Some((name, value)) = line.trim().strip_prefix('#').and_then(|rest| rest.split_once('=')) else {
             break;
         };
-        match (name.trim().to_ascii_lowercase().as_str(), value.trim()) {
-            ("escape", "`") => return '`',
-            ("escape" | "syntax" | "check", _) => {}
+        let invalid = |reason: String| Err(BuildError::at(number, reason));
+        let name = name.trim().to_ascii_lowercase();
+        match (name.as_str(), value.trim()) {
+            (_, "") => break,
+            _ if seen.contains(&name) => return invalid(format!("the directive {name} is repeated")),
+            ("escape", "`") => escape = '`',
+            ("escape", "\\") => {}
+            ("escape", other) => return invalid(format!("escape must be \\ or `, not {other}")),
+            ("syntax", image) if !is_dockerfile_frontend(image) => {
+                return invalid(format!("the frontend {image} is not supported; use docker/dockerfile"));
+            }
+            // Build checks do not affect the image.
+            ("syntax" | "check", _) => {}
             _ => break,
         }
+        seen.push(name);
     }
-    '\\'
+    Ok(escape)
 }
 
-/// Reads the here-documents opened by `logical` from the following lines. Returns the index of the next line.
-fn extract_here_docs(
-    joined: &mut Joined,
-    logical: &mut String,
-    lines: &[&str],
-    first: usize,
-    mut at: usize,
-) -> Result<usize, BuildError> {
-    let trimmed = logical.trim_start();
-    let keyword = trimmed.split_whitespace().next().unwrap_or_default().to_ascii_uppercase();
-    if !matches!(keyword.as_str(), "RUN" | "COPY" | "ADD") || !logical.contains("<<") {
-        return Ok(at);
+/// Also accepts the copies of `docker/dockerfile` in other registries, and `docker/dockerfile-upstream`.
+fn is_dockerfile_frontend(image: &str) -> bool {
+    first_word(image).0.rsplit('/').next().is_some_and(|name| name.starts_with("dockerfile"))
+}
+
+/// Reads the here-documents that an instruction opens from the lines that follow it.
+fn read_here_docs<'a>(
+    instruction: &str,
+    lines: &mut impl Iterator<Item = &'a str>,
+) -> Result<Vec<HereDoc>, String> {
+    let (mut keyword, mut arguments) = first_word(instruction);
+    if keyword.eq_ignore_ascii_case("ONBUILD") {
+        (keyword, arguments) = first_word(arguments);
     }
-    let arguments = trimmed[keyword.len()..].trim_start();
-    if arguments.starts_with('[') && arguments.trim_end().ends_with(']') {
-        return Ok(at);
+    if !["RUN", "COPY", "ADD"].iter().any(|known| keyword.eq_ignore_ascii_case(known)) {
+        return Ok(Vec::new());
     }
-    let Ok(words) = split(arguments, joined.escape) else { return Ok(at) };
-    for word in words {
-        let Some((name, chomp, expand)) = parse_here_doc_start(&word, joined.escape) else { continue };
+    // The `<<` in a JSON array is always between quotes.
+    let mut words = split(arguments, '\\').unwrap_or_default().into_iter().peekable();
+    let mut here_docs = Vec::new();
+    while let Some(mut word) = words.next() {
+        // A space may precede the delimiter, but `$((1 << n))` is a shift.
+        if word.ends_with("<<") || word.ends_with("<<-") {
+            let is_delimiter =
+                |next: &String| !next.starts_with(|c: char| c.is_ascii_digit()) && !next.contains([')', '$']);
+            word.extend(words.next_if(is_delimiter));
+        }
+        let Some(HereDocStart { name, strips_tabs, expand }) = HereDocStart::parse(&word) else { continue };
         let mut body = String::new();
         loop {
-            let Some(line) = lines.get(at) else {
-                return Err(BuildError::at(first + 1, format!("the here-document {name} is not terminated")));
-            };
-            at += 1;
-            let line = if chomp { line.trim_start_matches('\t') } else { line };
+            let line = lines.next().ok_or_else(|| format!("the here-document {name} is not terminated"))?;
+            let line = if strips_tabs { line.trim_start_matches('\t') } else { line };
             if line == name {
                 break;
             }
-            body.push_str(line);
-            body.push('\n');
+            body.extend([line, "\n"]);
         }
-        joined.here_docs.push((first + 1, HereDoc { name, body, expand }));
-        *logical = logical.replacen(&word, &word.replacen("<<", HEREDOC_MARKER, 1), 1);
+        here_docs.push(HereDoc { name, body, expand });
     }
-    Ok(at)
+    Ok(here_docs)
 }
 
-/// Parses `<<EOF`, `<<-EOF` or `3<<"EOF"`: the name, whether tabs are stripped, and whether variables are expanded.
-fn parse_here_doc_start(word: &str, escape: char) -> Option<(String, bool, bool)> {
-    let rest = word.trim_start_matches(|c: char| c.is_ascii_digit()).strip_prefix("<<")?;
-    let (chomp, rest) = match rest.strip_prefix('-') {
-        Some(rest) => (true, rest),
-        None => (false, rest),
-    };
-    if rest.is_empty() || rest.contains('<') {
-        return None;
+/// A word such as `<<EOF`, `<<-EOF` or `3<<"EOF"`.
+pub struct HereDocStart {
+    name: String,
+    strips_tabs: bool,
+    expand: bool,
+}
+
+impl HereDocStart {
+    pub fn parse(text: &str) -> Option<HereDocStart> {
+        let rest = text.trim_start_matches(|c: char| c.is_ascii_digit()).strip_prefix("<<")?;
+        let (strips_tabs, rest) = rest.strip_prefix('-').map_or((false, rest), |rest| (true, rest));
+        let [word] = <[String; 1]>::try_from(split(rest, '\\').ok()?).ok()?;
+        let name = Words::new('\\', Quotes::Process).expand(&word, &|_| None).ok()?;
+        let expand = !word.contains(['"', '\'']);
+        (!name.is_empty() && !word.contains('<')).then_some(HereDocStart { name, strips_tabs, expand })
     }
-    let name = super::word_expansion::Words::new(escape, Quotes::Process).expand(rest, &|_| None).ok()?;
-    (!name.is_empty()).then(|| (name, chomp, !rest.contains(['"', '\''])))
 }
 
 #[cfg(test)]
@@ -176,49 +173,47 @@ mod tests {
     use super::*;
 
     fn text(input: &str) -> String {
-        join(input).unwrap().text
+        let numbered = |line: &Line| format!("{} {}", line.number, line.text);
+        join(input).unwrap().lines.iter().map(numbered).collect::<Vec<_>>().join("|")
     }
 
     #[test]
     fn carriage_return_ends_a_line_only_in_files_without_line_feeds() {
         assert_eq!(text("# a\rRUN b \\\r c\rRUN d\r"), text("# a\nRUN b \\\n c\nRUN d\n"));
-        assert_eq!(text("FROM a\nRUN tr -d '\r'"), "FROM a\nRUN tr -d '\r'\n");
+        assert_eq!(text("FROM a\nRUN tr -d '\r'"), "1 FROM a|2 RUN tr -d '\r'");
     }
 
     #[test]
     fn joining_preserves_line_numbers() {
-        assert_eq!(text("RUN a && \\\n  # why\n\n  b\nRUN c"), "RUN a &&   b\n\n\n\nRUN c\n");
-        assert_eq!(text("RUN a \\  \n b\\\\\n"), "RUN a  b\\\\\n\n\n");
-        assert_eq!(text("# escape=`\nRUN a `\n b \\\nRUN c"), "# escape=`\nRUN a  b \\\n\nRUN c\n");
-        assert_eq!(text("# a comment \\\nRUN a"), "# a comment \\\nRUN a\n");
-        assert_eq!(text("RUN a\r\nRUN b \\\r\n c\r\n"), "RUN a\nRUN b  c\n\n\n");
-        assert_eq!(text("RUN a \\\n# only a comment"), "RUN a \n\n");
+        assert_eq!(text("RUN a && \\\n  # why\n\n  b\nRUN c"), "1 RUN a &&   b|5 RUN c");
+        assert_eq!(text("RUN a \\  \n b\\\\\n"), "1 RUN a  b\\\\");
+        assert_eq!(text("# escape=`\nRUN a `\n b \\\nRUN c"), "2 RUN a  b \\|4 RUN c");
+        assert_eq!(text("# a comment \\\nRUN a"), "2 RUN a");
+        assert_eq!(text("RUN a\r\nRUN b \\\r\n c\r\n"), "1 RUN a|2 RUN b  c");
+        assert_eq!(text("RUN a \\\n# only a comment"), "1 RUN a");
     }
 
     #[test]
     fn here_docs_are_extracted_at_any_position() {
-        let joined = join("RUN cat <<EOF >/a && cat <<-'B' \\\n >/b\n$x\nEOF\n\t\ttwo\n\tB\nRUN c").unwrap();
+        let input = "RUN cat <<EOF >/a && cat <<- 'B' \\\n >/b\n$x\nEOF\n\t\ttwo\n\tB\nRUN c";
 
-        assert_eq!(
-            joined.text,
-            format!("RUN cat {HEREDOC_MARKER}EOF >/a && cat {HEREDOC_MARKER}-'B'  >/b\n\n\n\n\n\nRUN c\n")
-        );
+        assert_eq!(text(input), "1 RUN cat <<EOF >/a && cat <<- 'B'  >/b|7 RUN c");
         let here = |name: &str, body: &str, expand| HereDoc { name: name.into(), body: body.into(), expand };
-        assert_eq!(joined.here_docs, [(1, here("EOF", "$x\n", true)), (1, here("B", "two\n", false))]);
-        assert_eq!(joined.line_of(joined.text.rfind("RUN c").unwrap()), 7);
+        let expected = [here("EOF", "$x\n", true), here("B", "two\n", false)];
+        assert_eq!(join(input).unwrap().lines[0].here_docs, expected);
     }
 
     #[test]
     fn here_doc_lookalikes_are_unchanged() {
         for input in [
-            "RUN echo $((1<<2))",
+            "RUN echo $((1<<2)) $((1 << n)) $(( 1 << 2 ))",
             "RUN cat <<< word",
             "ENV a=<<EOF",
             "RUN [\"cat\", \"<<EOF\"]",
             "RUN echo \"<<EOF\"",
         ] {
-            let joined = join(input).unwrap();
-            assert_eq!((joined.text, joined.here_docs), (format!("{input}\n"), vec![]));
+            let expected = Line { number: 1, text: input.to_owned(), here_docs: Vec::new() };
+            assert_eq!(join(input).unwrap().lines, [expected]);
         }
     }
 
@@ -230,6 +225,6 @@ mod tests {
             error_of("FROM a\nRUN <<EOF\nhi"),
             "Dockerfile line 2: the here-document EOF is not terminated"
         );
-        assert_eq!(error_of("FROM a\n\u{1}"), "Dockerfile line 2: a control character in the text");
+        assert_eq!(error_of("FROM a\n\0"), "Dockerfile line 2: a control character in the text");
     }
 }

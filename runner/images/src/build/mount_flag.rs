@@ -1,4 +1,4 @@
-//! Parses `RUN --mount=…`. Variables in its values are not expanded yet.
+//! Parses `RUN --mount=…`.
 
 use super::dockerfile::Base;
 
@@ -24,6 +24,7 @@ pub enum MountKind {
         mode: u32,
         uid: u32,
         gid: u32,
+        is_read_only: bool,
     },
     Tmpfs,
 }
@@ -38,118 +39,123 @@ pub enum Sharing {
     Locked,
 }
 
-/// The result of parsing one flag.
+/// The value of one flag, before variable expansion.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MountFlag(pub String);
+
 #[derive(Debug, PartialEq, Eq)]
 pub enum ParsedMount {
+    /// Its `from` is not resolved yet.
     Mount(Mount),
-    /// A secret or SSH agent mount. Builds have neither, so it is skipped, as in BuildKit. Holds a note for
-    /// the log.
-    Skipped(String),
+    /// An optional secret or SSH agent. Builds have neither, so it is skipped, as in BuildKit.
+    Skipped {
+        /// A note for the log.
+        note: String,
+        /// The variable that would hold the secret. It is set, but empty.
+        variable: Option<String>,
+    },
 }
 
-impl Mount {
-    /// Parses one flag. `base_of` resolves the name in `from`.
-    pub fn parse<E>(
-        flag: &str,
-        base_of: impl Fn(&str) -> Result<Base, E>,
-    ) -> Result<ParsedMount, MountError<E>> {
-        let mut fields: Vec<(String, Option<&str>)> = Vec::new();
-        for field in flag.split(',') {
+impl MountFlag {
+    fn fields(&self) -> impl Iterator<Item = (String, Option<&str>)> {
+        self.0.split(',').map(|field| {
             let field = field.trim_matches('"');
             let (name, value) =
                 field.split_once('=').map_or((field, None), |(name, value)| (name, Some(value)));
-            fields.push((name.to_ascii_lowercase(), value));
+            (name.to_ascii_lowercase(), value)
+        })
+    }
+
+    fn raw_value(&self, wanted: &str) -> Option<&str> {
+        self.fields().filter(|(name, _)| name == wanted).last()?.1
+    }
+
+    /// Returns the stage or image in `from`.
+    pub fn source_name(&self) -> Option<&str> {
+        self.raw_value("from").filter(|name| !name.is_empty())
+    }
+
+    pub fn may_use_context(&self) -> bool {
+        let may_be_bind = |kind: &str| kind.eq_ignore_ascii_case("bind") || kind.contains('$');
+        self.source_name().is_none() && self.raw_value("type").is_none_or(may_be_bind)
+    }
+
+    /// Checks the flag, unless it has variables.
+    pub fn check(&self) -> Result<(), String> {
+        match self.0.contains('$') {
+            true => Ok(()),
+            false => self.parse(|raw| Ok(raw.to_owned())).map(drop),
         }
-        let kind =
-            fields.iter().find(|(name, _)| name == "type").and_then(|(_, value)| *value).unwrap_or("bind");
-        let mut mount = Mount {
-            kind: match kind {
-                "bind" => MountKind::Bind,
-                "cache" => {
-                    let sharing = Sharing::Shared;
-                    MountKind::Cache { id: String::new(), sharing, mode: 0o755, uid: 0, gid: 0 }
-                }
-                "tmpfs" => MountKind::Tmpfs,
-                "secret" | "ssh" => return skip_unsupported(kind, &fields),
-                other => {
-                    return invalid(format!(
-                        "unknown mount type {other}; expected bind, cache, tmpfs, secret or ssh"
-                    ));
-                }
-            },
-            target: String::new(),
-            from: None,
-            source: String::new(),
-        };
-        for (name, value) in &fields {
-            let value = || value.ok_or_else(|| MountError::Invalid(format!("--mount: {name} needs a value")));
-            match (name.as_str(), &mut mount.kind) {
-                ("type", _) => {}
-                ("target" | "dst" | "destination", _) => mount.target = value()?.to_owned(),
-                ("source" | "src", MountKind::Bind | MountKind::Cache { .. }) => {
-                    mount.source = value()?.to_owned();
-                }
-                ("from", MountKind::Bind | MountKind::Cache { .. }) => {
-                    mount.from = Some(base_of(value()?).map_err(MountError::From)?);
-                }
-                // Accepted without effect: writes to a bind are always discarded, and those to a cache always kept.
-                ("ro" | "readonly" | "rw" | "readwrite", MountKind::Bind | MountKind::Cache { .. }) => {}
-                ("size", MountKind::Tmpfs) => {}
-                ("id", MountKind::Cache { id, .. }) => *id = value()?.to_owned(),
-                ("sharing", MountKind::Cache { sharing, .. }) => {
-                    *sharing = match value()? {
+    }
+
+    pub fn parse(&self, expand: impl Fn(&str) -> Result<String, String>) -> Result<ParsedMount, String> {
+        let kind = expand(self.raw_value("type").unwrap_or("bind"))?.to_ascii_lowercase();
+        let (mut target, mut source, mut id, mut variable) =
+            (String::new(), String::new(), String::new(), None);
+        let (mut sharing, mut mode, mut uid, mut gid) = (Sharing::Shared, 0o755, 0, 0);
+        let (mut is_read_only, mut is_required) = (false, false);
+        for (name, raw) in self.fields() {
+            let value = || expand(raw.ok_or_else(|| format!("--mount: {name} needs a value"))?);
+            let invalid = |expected: &str| format!("--mount: {name} takes {expected}");
+            let boolean = || match expand(raw.unwrap_or("true"))?.to_ascii_lowercase().as_str() {
+                "true" | "t" | "1" => Ok(true),
+                "false" | "f" | "0" => Ok(false),
+                _ => Err(invalid("true or false")),
+            };
+            match (name.as_str(), kind.as_str()) {
+                // The size of a tmpfs is only a limit. The step's disk has its own.
+                ("type", _) | ("from", "bind" | "cache") | ("size", "tmpfs") => {}
+                ("target" | "dst" | "destination", _) => target = value()?,
+                ("source" | "src", _) => source = value()?,
+                ("id", _) => id = value()?,
+                ("ro" | "readonly", _) => is_read_only = boolean()?,
+                ("rw" | "readwrite", _) => is_read_only = !boolean()?,
+                ("required", "secret" | "ssh") => is_required = boolean()?,
+                ("env", "secret") => variable = Some(value()?).filter(|name| !name.is_empty()),
+                ("sharing", "cache") => {
+                    sharing = match value()?.to_ascii_lowercase().as_str() {
                         "shared" => Sharing::Shared,
                         "private" => Sharing::Private,
                         "locked" => Sharing::Locked,
-                        other => {
-                            return invalid(format!(
-                                "--mount: sharing must be shared, private or locked, not {other}"
-                            ));
-                        }
+                        _ => return Err(invalid("shared, private or locked")),
                     }
                 }
-                ("mode", MountKind::Cache { mode, .. }) => {
-                    let parsed = u32::from_str_radix(value()?, 8).ok().filter(|mode| *mode <= 0o7777);
-                    *mode = parsed.ok_or_else(|| {
-                        MountError::Invalid("--mount: mode takes octal digits like 0755".into())
-                    })?;
+                ("mode", "cache" | "secret" | "ssh") => {
+                    let parsed = u32::from_str_radix(&value()?, 8).ok().filter(|mode| *mode <= 0o7777);
+                    mode = parsed.ok_or_else(|| invalid("octal digits like 0755"))?;
                 }
-                ("uid", MountKind::Cache { uid, .. }) => *uid = number("uid", value()?)?,
-                ("gid", MountKind::Cache { gid, .. }) => *gid = number("gid", value()?)?,
-                (name, _) => return invalid(format!("--mount=type={kind} does not take {name}")),
+                ("uid", "cache" | "secret" | "ssh") => {
+                    uid = value()?.parse().map_err(|_| invalid("a number"))?
+                }
+                ("gid", "cache" | "secret" | "ssh") => {
+                    gid = value()?.parse().map_err(|_| invalid("a number"))?
+                }
+                _ => return Err(format!("--mount=type={kind} does not take {name}")),
             }
         }
-        match mount.target.is_empty() {
-            true => invalid(format!("--mount=type={kind} needs a target")),
-            false => Ok(ParsedMount::Mount(mount)),
+        let mount_kind = match kind.as_str() {
+            "bind" => MountKind::Bind,
+            "cache" => MountKind::Cache { id, sharing, mode, uid, gid, is_read_only },
+            "tmpfs" => MountKind::Tmpfs,
+            "secret" | "ssh" => {
+                let id = [&id, &source, &target].into_iter().find(|name| !name.is_empty());
+                let id = id.map_or("default", String::as_str);
+                if is_required {
+                    return Err(format!(
+                        "the {kind} {id} is required, but builds do not support it; copy the files from the context into an earlier stage instead"
+                    ));
+                }
+                let note = format!("the {kind} {id} is unavailable and was skipped");
+                return Ok(ParsedMount::Skipped { note, variable });
+            }
+            _ => {
+                return Err(format!("unknown mount type {kind}; expected bind, cache, tmpfs, secret or ssh"));
+            }
+        };
+        match target.is_empty() {
+            true => Err(format!("--mount=type={kind} needs a target")),
+            false => Ok(ParsedMount::Mount(Mount { kind: mount_kind, target, from: None, source })),
         }
-    }
-}
-
-#[derive(Debug, PartialEq, Eq)]
-pub enum MountError<E> {
-    Invalid(String),
-    /// `from` could not be resolved.
-    From(E),
-}
-
-fn invalid<T, E>(reason: String) -> Result<T, MountError<E>> {
-    Err(MountError::Invalid(reason))
-}
-
-fn number<E>(name: &str, text: &str) -> Result<u32, MountError<E>> {
-    text.parse().map_err(|_| MountError::Invalid(format!("--mount: {name} takes a number, not {text}")))
-}
-
-fn skip_unsupported<E>(kind: &str, fields: &[(String, Option<&str>)]) -> Result<ParsedMount, MountError<E>> {
-    let is_required =
-        fields.iter().any(|(name, value)| name == "required" && value.is_none_or(|value| value != "false"));
-    let id = fields.iter().find(|(name, _)| name == "id").and_then(|(_, value)| *value).unwrap_or("default");
-    match is_required {
-        true => invalid(format!(
-            "the {kind} {id} is required, but builds do not support it; copy the files from the context into an earlier stage instead"
-        )),
-        false => Ok(ParsedMount::Skipped(format!("the {kind} {id} is unavailable and was skipped"))),
     }
 }
 
@@ -159,11 +165,8 @@ mod tests {
 
     use super::*;
 
-    fn parse(flag: &str) -> Result<ParsedMount, MountError<()>> {
-        Mount::parse(flag, |name| match name {
-            "nobody" => Err(()),
-            name => Ok(Base::Image(name.to_owned())),
-        })
+    fn parse(flag: &str) -> Result<ParsedMount, String> {
+        MountFlag(flag.to_owned()).parse(|raw| Ok(raw.to_owned()))
     }
 
     fn mount(flag: &str) -> Mount {
@@ -176,17 +179,23 @@ mod tests {
     #[test]
     fn parses_options_of_each_mount_type() {
         let bind = mount("target=/x,source=a/b,from=img,rw");
-        assert_eq!((bind.kind, bind.from), (MountKind::Bind, Some(Base::Image("img".into()))));
+        assert_eq!(bind.kind, MountKind::Bind);
         assert_eq!((bind.target.as_str(), bind.source.as_str()), ("/x", "a/b"));
         let cache = mount("type=cache,dst=/c,id=apt,sharing=locked,mode=0700,uid=5,gid=6").kind;
-        let expected =
-            MountKind::Cache { id: "apt".into(), sharing: Sharing::Locked, mode: 0o700, uid: 5, gid: 6 };
+        let expected = MountKind::Cache {
+            id: "apt".into(),
+            sharing: Sharing::Locked,
+            mode: 0o700,
+            uid: 5,
+            gid: 6,
+            is_read_only: false,
+        };
         assert_eq!(cache, expected);
         assert_eq!(mount("type=tmpfs,target=/t,size=100m").kind, MountKind::Tmpfs);
         assert!(
-            matches!(parse("type=secret,id=s,target=/run/x,env=S"), Ok(ParsedMount::Skipped(reason)) if reason.contains(" s "))
+            matches!(parse("type=secret,id=s,target=/run/x,env=S"), Ok(ParsedMount::Skipped { note, .. }) if note.contains(" s "))
         );
-        assert!(matches!(parse("type=ssh"), Ok(ParsedMount::Skipped(_))));
+        assert!(matches!(parse("type=ssh"), Ok(ParsedMount::Skipped { .. })));
     }
 
     #[test]
@@ -196,19 +205,15 @@ mod tests {
             ("type=cache", "target"),
             ("source=/x", "target"),
             ("target", "needs a value"),
-            ("type=tmpfs,target=/x,id=y", "id"),
+            ("type=tmpfs,target=/x,uid=1", "uid"),
             ("type=cache,target=/x,sharing=no", "sharing"),
             ("type=cache,target=/x,mode=9", "mode"),
             ("type=cache,target=/x,uid=-1", "uid"),
             ("type=secret,id=s,required=true", "secret s is required"),
             ("type=ssh,required", "ssh default is required"),
         ] {
-            assert!(
-                matches!(parse(flag), Err(MountError::Invalid(reason)) if reason.contains(word)),
-                "{flag}"
-            );
+            assert!(matches!(parse(flag), Err(reason) if reason.contains(word)), "{flag}");
         }
-        assert_eq!(parse("target=/x,from=nobody"), Err(MountError::From(())));
     }
 
     proptest! {

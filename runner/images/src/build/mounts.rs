@@ -13,8 +13,9 @@ use std::sync::Arc;
 use atoll_runtime::layer_tar::{TarWriter, Type, WHITEOUT_PREFIX};
 
 use super::BuildError;
-use super::copy::{LayerBuilder, head};
+use super::layer_builder::{LayerBuilder, Merge, head};
 use super::mount_flag::{Mount, MountKind};
+use super::selection::SourceMatch;
 use super::tree::{Kind, Node, Tree, display_path, join};
 
 /// The directory that holds a cache's files within its layer.
@@ -86,8 +87,10 @@ pub fn write_mounts(
                 if image.descendants(&target).next().is_some() {
                     builder.make_opaque(&target);
                 }
-                if let Some(tree) = tree {
-                    builder.copy_dir(tree, &resolved.source, &target)?;
+                if let Some(tree) = tree
+                    && let Some(source) = SourceMatch::new(tree, &resolved.source)
+                {
+                    builder.copy_dir(tree, &source, &target, Merge::Extract)?;
                 }
             }
             (Some(node), Some(tree)) => builder.copy_file(tree, node, &target)?,

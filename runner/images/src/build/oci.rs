@@ -6,8 +6,8 @@ use atoll_runtime::{ImageConfig, Layer};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::dockerfile::host_architecture;
 use super::plan::StageConfig;
+use super::platform::host_architecture;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
@@ -30,11 +30,13 @@ struct Config {
     labels: Option<BTreeMap<String, String>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     stop_signal: Option<String>,
-    /// `Shell` and `OnBuild` are Docker's extensions of the OCI format.
+    /// `Shell`, `OnBuild` and `Healthcheck` are Docker's extensions of the OCI format.
     #[serde(skip_serializing_if = "Option::is_none")]
     shell: Option<Vec<String>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     on_build: Option<Vec<String>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    healthcheck: Option<Value>,
 }
 
 /// Serializes the configuration. Omits `created` to keep builds reproducible.
@@ -56,13 +58,17 @@ pub fn config_json(config: &StageConfig, layers: &[Layer]) -> Vec<u8> {
         stop_signal: config.stop_signal.clone(),
         shell: list(&config.shell),
         on_build: list(&config.on_build),
+        healthcheck: config.healthcheck.clone(),
     };
-    let document = json!({
+    let mut document = json!({
         "architecture": host_architecture(),
         "os": "linux",
         "config": oci_config,
         "rootfs": { "type": "layers", "diff_ids": layers.iter().map(|layer| layer.diff_id).collect::<Vec<_>>() },
     });
+    if let Some(author) = &config.author {
+        document["author"] = json!(author);
+    }
     document.to_string().into_bytes()
 }
 
@@ -72,6 +78,7 @@ pub fn read_config(document: &[u8]) -> Result<StageConfig, String> {
     struct Document {
         #[serde(default)]
         config: Option<Config>,
+        author: Option<String>,
     }
     let document: Document = serde_json::from_slice(document)
         .map_err(|error| format!("the base image's configuration cannot be read: {error}"))?;
@@ -92,6 +99,8 @@ pub fn read_config(document: &[u8]) -> Result<StageConfig, String> {
         stop_signal: text(config.stop_signal),
         shell: config.shell.unwrap_or_default(),
         on_build: config.on_build.unwrap_or_default(),
+        healthcheck: config.healthcheck,
+        author: text(document.author),
     })
 }
 
@@ -115,6 +124,8 @@ mod tests {
             stop_signal: Some("SIGQUIT".into()),
             shell: vec!["/bin/bash".into(), "-c".into()],
             on_build: vec!["RUN x".into()],
+            healthcheck: Some(json!({ "Test": ["NONE"] })),
+            author: Some("a".into()),
         };
 
         assert_eq!(read_config(&config_json(&config, &[])), Ok(config));

@@ -11,14 +11,23 @@ pub struct Pattern(GlobMatcher);
 impl Pattern {
     /// Parses a COPY source. Returns `None` if it has no wildcard.
     pub fn from_source(source: &str) -> Option<Result<Pattern, String>> {
-        let has_wildcard = source.contains(['*', '?', '[']);
         // Here `**` means the same as `*`.
-        has_wildcard.then(|| Pattern::new(&source.replace("**", "*")))
+        has_wildcard(source).then(|| Pattern::new(&source.replace("**", "*")))
     }
 
-    /// Like [`Pattern::from_source`], but `**` matches any number of directories, as in `COPY --parents`.
-    pub fn from_source_recursive(source: &str) -> Option<Result<Pattern, String>> {
-        source.contains(['*', '?', '[']).then(|| Pattern::new(source))
+    /// Parses a rule, in which `**` matches any number of directories even if a name follows it.
+    fn from_rule(rule: &str) -> Result<Pattern, String> {
+        // Docker compares the end of the path if the rule has no other wildcard.
+        if let Some(suffix) =
+            rule.strip_prefix("**").filter(|rest| !rest.starts_with('/') && !has_wildcard(rest))
+        {
+            return Pattern::new(&format!("**/*{suffix}"));
+        }
+        let separate = |name: &str| match name.strip_prefix("**") {
+            Some(rest) if !rest.is_empty() => format!("**/{rest}"),
+            _ => name.to_owned(),
+        };
+        Pattern::new(&rule.split('/').map(separate).collect::<Vec<_>>().join("/"))
     }
 
     fn new(text: &str) -> Result<Pattern, String> {
@@ -35,6 +44,10 @@ impl Pattern {
     pub fn matches(&self, path: &[u8]) -> bool {
         !path.is_empty() && self.0.is_match_candidate(&Candidate::from_bytes(path))
     }
+}
+
+pub fn has_wildcard(text: &str) -> bool {
+    text.contains(['*', '?', '['])
 }
 
 pub const IGNORE_FILE: &str = ".dockerignore";
@@ -67,20 +80,22 @@ impl Ignore {
                 "there are more than {IGNORE_LINES_MAX} lines; use wildcards to combine them"
             ));
         }
+        // Concatenated files can have a byte order mark on any line.
+        let lines = text.lines().map(|line| line.trim_start_matches('\u{feff}').trim());
+        Ignore::from_rules(lines.filter(|line| !line.starts_with('#')))
+    }
+
+    pub fn from_rules<'a>(lines: impl IntoIterator<Item = &'a str>) -> Result<Ignore, String> {
         let mut rules = Vec::new();
-        for line in text.lines() {
-            // Concatenated files can have a byte order mark on any line.
-            let line = line.trim_start_matches('\u{feff}').trim();
-            if line.is_empty() || line.starts_with('#') {
-                continue;
-            }
+        for line in lines {
             let (kind, pattern) = match line.strip_prefix('!') {
                 Some(pattern) => (RuleKind::Include, pattern.trim()),
                 None => (RuleKind::Exclude, line),
             };
+            let is_outside = pattern.starts_with("../");
             let pattern = clean(pattern);
-            if !pattern.is_empty() {
-                rules.push((Pattern::new(&pattern)?, kind));
+            if !pattern.is_empty() && !is_outside {
+                rules.push((Pattern::from_rule(&pattern)?, kind));
             }
         }
         Ok(Ignore(rules))

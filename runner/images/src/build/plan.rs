@@ -7,13 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use atoll_runtime::ImageConfig;
 
 use super::BuildError;
-use super::dockerfile::{
-    Base, Command, Copy, InstructionKind, Network, ParsedInstruction, Program, Run, read,
-};
-use super::lines::HereDoc;
-use super::mount_flag::{Mount, MountKind};
+use super::chmod::Chmod;
+use super::dockerfile::{Base, INSTRUCTIONS_MAX, Program};
+use super::instruction::{Command, Copy, InstructionKind, Network, ParsedInstruction, Run, is_url};
+use super::lines::{HereDoc, join};
+use super::mount_flag::{Mount, MountKind, ParsedMount};
 use super::pattern::clean;
-use super::word_expansion::{Quotes, Words};
+use super::settings::{PORTS_MAX, check_signal, parse_ports};
+use super::word_expansion::{Budget, Quotes, Words};
 
 pub const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// Limit on the total size of variables and labels, because `exec` limits the size of the environment.
@@ -43,6 +44,8 @@ pub struct StageConfig {
     pub shell: Vec<String>,
     /// Instructions that run first in a build that starts from this image.
     pub on_build: Vec<String>,
+    pub healthcheck: Option<serde_json::Value>,
+    pub author: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,6 +53,8 @@ pub struct StagePlan {
     pub steps: Vec<Step>,
     /// The configuration after the last step.
     pub config: StageConfig,
+    /// The build arguments that stages which start from this one inherit.
+    pub args: BTreeMap<String, String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,10 +70,29 @@ pub struct Step {
 pub enum Action {
     Run(RunStep),
     Copy(CopyStep),
-    /// Creates a root-owned directory at an absolute path, unless it exists.
-    MakeDir(String),
+    MakeDir(DirStep),
     /// Only changes the configuration, which the plan already includes.
     Configure,
+}
+
+impl Action {
+    /// Returns the stages and images that the action reads.
+    pub fn sources(&self) -> Vec<&Base> {
+        match self {
+            Action::Copy(copy) => copy.from.iter().collect(),
+            Action::Run(run) => run.mounts.iter().filter_map(|mount| mount.from.as_ref()).collect(),
+            Action::MakeDir(_) | Action::Configure => Vec::new(),
+        }
+    }
+}
+
+/// Creates a directory and its parents, unless they exist.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DirStep {
+    /// Absolute and normalized.
+    pub path: String,
+    /// From USER.
+    pub owner: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -101,9 +125,12 @@ pub struct CopyStep {
     pub dest: Dest,
     /// `user[:group]`, names or numbers.
     pub chown: Option<String>,
-    pub chmod: Option<u32>,
+    pub chmod: Option<Chmod>,
+    /// Whether the layer is written as if the image were empty.
+    pub link: bool,
     /// Whether sources that are archives are unpacked.
     pub unpack: bool,
+    pub unpack_urls: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -117,49 +144,76 @@ pub struct Dest {
 /// The state that instructions read and change while a stage is planned.
 struct Scope<'a> {
     program: &'a Program,
+    stage: usize,
     build_args: &'a BTreeMap<String, String>,
-    /// Build arguments in scope: declared by ARG or predefined, and with a value.
+    /// Build arguments in scope. They override the image's variables, because a later ENV removes its argument.
     args: BTreeMap<String, String>,
     config: StageConfig,
     cmd_set_in_stage: bool,
+    /// The number of ports in all EXPOSE instructions, including repeated ones.
+    port_count: usize,
+    /// Log notes about parts of the current instruction that have no effect.
+    notes: Vec<String>,
+    budget: Budget,
 }
 
 impl Program {
-    /// Plans stage `index`. `base` is the configuration of the image or stage that it starts from.
+    /// Plans stage `index`. `base` is the configuration of the image or stage that it starts from, and `base_args` are
+    /// that stage's arguments.
     pub fn plan(
         &self,
         index: usize,
         base: &StageConfig,
+        base_args: &BTreeMap<String, String>,
         build_args: &BTreeMap<String, String>,
     ) -> Result<StagePlan, BuildError> {
         let stage = &self.stages[index];
         let mut scope = Scope {
             program: self,
+            stage: index,
             build_args,
-            args: BTreeMap::new(),
+            args: base_args.clone(),
             config: StageConfig { on_build: Vec::new(), ..base.clone() },
             cmd_set_in_stage: false,
+            port_count: 0,
+            notes: Vec::new(),
+            budget: Budget::default(),
         };
         for name in PREDEFINED_ARGS {
             if let Some(value) = build_args.get(name) {
                 scope.args.insert(name.to_owned(), value.clone());
             }
         }
-        let triggers = triggers(&base.on_build, stage.line)?;
-        let mut steps = Vec::with_capacity(triggers.len() + stage.instructions.len());
-        for parsed in triggers.iter().chain(&stage.instructions) {
-            let action = scope.apply(parsed).map_err(|reason| BuildError::at(parsed.line, reason))?;
-            scope.check_size().map_err(|reason| BuildError::at(parsed.line, reason))?;
-            let ParsedInstruction { line, text, notes, .. } = parsed.clone();
-            steps.push(Step { line, text, notes, action });
+        if scope.env("PATH").is_none() {
+            scope.config.image.env.push(format!("PATH={DEFAULT_PATH}"));
         }
-        Ok(StagePlan { steps, config: scope.config })
+        for (name, _) in scope.config.image.env.iter().filter_map(|pair| pair.split_once('=')) {
+            scope.args.remove(name);
+        }
+        let disabled =
+            self.global_args.get("BUILDKIT_DISABLE_ONBUILD").map(|value| value.to_ascii_lowercase());
+        let triggers = match disabled.as_deref() {
+            Some("1" | "t" | "true") => Vec::new(),
+            _ => triggers(&base.on_build, stage.line)?,
+        };
+        let mut steps = Vec::with_capacity(triggers.len() + stage.instructions.len());
+        for ParsedInstruction { line, text, kind } in triggers.iter().chain(&stage.instructions) {
+            let action = scope.apply(kind).map_err(|reason| BuildError::at(*line, reason))?;
+            scope.check_size().map_err(|reason| BuildError::at(*line, reason))?;
+            steps.push(Step {
+                line: *line,
+                text: text.clone(),
+                notes: std::mem::take(&mut scope.notes),
+                action,
+            });
+        }
+        Ok(StagePlan { steps, config: scope.config, args: scope.args })
     }
 }
 
 impl Scope<'_> {
-    fn apply(&mut self, parsed: &ParsedInstruction) -> Result<Action, String> {
-        match &parsed.kind {
+    fn apply(&mut self, kind: &InstructionKind) -> Result<Action, String> {
+        match kind {
             InstructionKind::Arg(pairs) => self.declare(pairs)?,
             InstructionKind::Env(pairs) => {
                 for (name, value) in self.expand_pairs(pairs)? {
@@ -171,16 +225,12 @@ impl Scope<'_> {
                 self.config.image.labels.extend(pairs);
             }
             InstructionKind::WorkDir(path) => {
-                let dir = self.absolute(&self.expand(path)?);
-                self.config.image.work_dir = Some(dir.clone());
-                return Ok(Action::MakeDir(dir));
+                let path = self.absolute(&self.expand(path)?);
+                self.config.image.work_dir = Some(path.clone());
+                return Ok(Action::MakeDir(DirStep { path, owner: self.config.image.user.clone() }));
             }
             InstructionKind::User(user) => {
-                let user = self.expand(user)?;
-                if user.is_empty() {
-                    return Err("USER requires a name".into());
-                }
-                self.config.image.user = Some(user);
+                self.config.image.user = Some(self.expand(user)?).filter(|user| !user.is_empty());
             }
             InstructionKind::Run(run) => return self.run(run).map(Action::Run),
             InstructionKind::Copy(copy) => return self.copy(copy).map(Action::Copy),
@@ -198,11 +248,17 @@ impl Scope<'_> {
             }
             InstructionKind::Shell(words) => self.config.shell = words.clone(),
             InstructionKind::Expose(ports) => {
-                for port in self.expand_all(ports)?.iter().flat_map(|ports| ports.split_whitespace()) {
-                    self.config.exposed_ports.insert(parse_port(port)?);
+                for text in self.expand_all(ports)?.iter().flat_map(|ports| ports.split_whitespace()) {
+                    let ports = parse_ports(text)?;
+                    self.port_count += ports.len();
+                    if self.port_count > PORTS_MAX {
+                        return Err(format!("a stage may expose {PORTS_MAX} ports"));
+                    }
+                    self.config.exposed_ports.extend(ports);
                 }
             }
             InstructionKind::Volume(paths) => {
+                self.notes.push("VOLUME is recorded and makes no volume".into());
                 for path in self.expand_all(paths)? {
                     if path.is_empty() {
                         return Err("VOLUME requires a path".into());
@@ -210,19 +266,24 @@ impl Scope<'_> {
                     self.config.volumes.insert(path);
                 }
             }
-            InstructionKind::StopSignal(signal) => self.config.stop_signal = Some(self.expand(signal)?),
-            InstructionKind::OnBuild(instruction) => self.config.on_build.push(instruction.clone()),
-            InstructionKind::Ignored => {}
+            InstructionKind::StopSignal(signal) => {
+                let signal = self.expand(signal)?;
+                check_signal(&signal)?;
+                self.config.stop_signal = Some(signal);
+            }
+            InstructionKind::Healthcheck(healthcheck) => {
+                self.notes.push("HEALTHCHECK is recorded, but sandboxes do not run it".into());
+                self.config.healthcheck = Some(healthcheck.clone());
+            }
+            InstructionKind::Maintainer(author) => self.config.author = Some(author.clone()),
+            InstructionKind::OnBuild(text, _) => self.config.on_build.push(text.clone()),
+            InstructionKind::Unsupported(reason) => return Err(reason.clone()),
         }
         Ok(Action::Configure)
     }
 
-    /// ENV takes precedence over ARG, whatever their order.
     fn lookup(&self, name: &str) -> Option<String> {
-        let from_env = self.env(name).map(str::to_owned);
-        from_env
-            .or_else(|| self.args.get(name).cloned())
-            .or_else(|| (name == "PATH").then(|| DEFAULT_PATH.to_owned()))
+        self.args.get(name).cloned().or_else(|| self.env(name).map(str::to_owned))
     }
 
     fn env(&self, name: &str) -> Option<&str> {
@@ -234,6 +295,7 @@ impl Scope<'_> {
         if name.is_empty() || name.contains(['=', '\0']) || value.contains('\0') {
             return Err(format!("{name:?} is not a valid variable name"));
         }
+        self.args.remove(name);
         let pair = format!("{name}={value}");
         let env = &mut self.config.image.env;
         match env
@@ -258,19 +320,20 @@ impl Scope<'_> {
     }
 
     fn declare(&mut self, pairs: &[(String, Option<String>)]) -> Result<(), String> {
-        let mut declared = Vec::new();
         for (name, default) in pairs {
-            let default = default.as_deref().map(|raw| self.expand(raw)).transpose()?;
-            let global = || self.program.global_args.get(name).cloned();
-            let value = self.build_args.get(name).cloned().or(default).or_else(global);
-            declared.extend(value.map(|value| (name.clone(), value)));
+            let value = match (self.build_args.get(name), default) {
+                (Some(value), _) => Some(value.clone()),
+                (None, Some(raw)) => Some(self.expand(raw)?),
+                (None, None) => self.program.global_args.get(name).cloned(),
+            };
+            self.args.extend(value.map(|value| (name.clone(), value)));
         }
-        self.args.extend(declared);
         Ok(())
     }
 
     fn expand(&self, raw: &str) -> Result<String, String> {
-        Words::new(self.program.escape, Quotes::Process).expand(raw, &|name| self.lookup(name))
+        let word = Words::new(self.program.escape, Quotes::Process).expand(raw, &|name| self.lookup(name))?;
+        self.budget.spend(word)
     }
 
     fn expand_all(&self, raw: &[String]) -> Result<Vec<String>, String> {
@@ -303,7 +366,7 @@ impl Scope<'_> {
         }
     }
 
-    fn run(&self, run: &Run) -> Result<RunStep, String> {
+    fn run(&mut self, run: &Run) -> Result<RunStep, String> {
         let argv = match (&run.command, run.script) {
             (Command::Shell(body), true) => as_script(body),
             (command, _) => self.argv(command),
@@ -311,54 +374,71 @@ impl Scope<'_> {
         if argv.iter().all(|word| word.is_empty()) || argv.iter().any(|word| word.contains('\0')) {
             return Err("RUN needs a command".into());
         }
-        let mut env = self.args.clone();
-        env.extend(self.config.image.env.iter().filter_map(|pair| {
-            pair.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()))
-        }));
-        env.entry("PATH".to_owned()).or_insert_with(|| DEFAULT_PATH.to_owned());
+        let variables = self.config.image.env.iter().filter_map(|pair| pair.split_once('='));
+        let mut env: BTreeMap<_, _> =
+            variables.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+        env.extend(self.args.clone());
+        let mut mounts = Vec::new();
+        for flag in &run.mounts {
+            match flag.parse(|raw| self.expand(raw))? {
+                ParsedMount::Mount(mount) => mounts.push(self.mount(mount, flag.source_name())?),
+                ParsedMount::Skipped { note, variable } => {
+                    self.notes.push(note);
+                    env.extend(variable.map(|name| (name, String::new())));
+                }
+            }
+        }
         Ok(RunStep {
             argv,
             env,
             user: self.config.image.user.clone().filter(|user| !user.is_empty()).unwrap_or("root".into()),
             work_dir: self.absolute("."),
             network: run.network,
-            mounts: run.mounts.iter().map(|mount| self.mount(mount)).collect::<Result<_, _>>()?,
+            mounts,
         })
     }
 
-    fn mount(&self, parsed: &Mount) -> Result<Mount, String> {
-        let mut mount = parsed.clone();
-        mount.target = self.absolute(&self.expand(&parsed.target)?);
-        mount.source = clean(&self.expand(&parsed.source)?);
+    fn source(&self, name: Option<&str>) -> Result<Option<Base>, String> {
+        name.map(|name| self.program.source(name, self.stage)).transpose()
+    }
+
+    fn mount(&self, mut mount: Mount, from: Option<&str>) -> Result<Mount, String> {
+        mount.from = self.source(from)?;
+        mount.target = self.absolute(&mount.target);
+        mount.source = clean(&mount.source);
         if mount.target == "/" {
             return Err("--mount: the target cannot be /".into());
         }
-        if let MountKind::Cache { id, .. } = &mut mount.kind {
-            *id = self.expand(id)?;
-            if id.is_empty() {
-                id.clone_from(&mount.target);
-            }
+        if let MountKind::Cache { id, .. } = &mut mount.kind
+            && id.is_empty()
+        {
+            id.clone_from(&mount.target);
         }
         Ok(mount)
     }
 
     fn copy(&self, copy: &Copy) -> Result<CopyStep, String> {
         let raw_dest = self.expand(&copy.dest)?;
-        if raw_dest.is_empty() {
-            return Err("the destination is empty".into());
-        }
-        let is_dir = raw_dest.ends_with('/') || raw_dest == "." || raw_dest.ends_with("/.");
+        let is_dir = matches!(raw_dest.rsplit('/').next(), Some("" | "."));
         let dest = Dest { path: self.absolute(&raw_dest), is_dir };
         let clean_source = |source: &String| match source.split_once("/./").filter(|_| copy.parents) {
             Some((prefix, rest)) => format!("{}/./{}", clean(prefix), clean(rest)),
             None => clean(source),
         };
-        let sources: Vec<String> = self.expand_all(&copy.sources)?.iter().map(clean_source).collect();
-        let several = sources.len() + copy.here_docs.len() + copy.urls.len() > 1;
-        if several && !dest.is_dir {
-            return Err("several sources need a destination that ends with /".into());
+        let sources = self.expand_all(&copy.sources)?;
+        sources.iter().try_for_each(|source| copy.check_source(source))?;
+        let (urls, paths): (Vec<_>, Vec<_>) = sources.into_iter().partition(|source| is_url(source));
+        // A flag whose variable is empty counts as absent.
+        let flag = |raw: &Option<String>| {
+            self.expand(raw.as_deref().unwrap_or_default())
+                .map(|value| Some(value).filter(|value| !value.is_empty()))
+        };
+        let (checksum, chmod) = (flag(&copy.checksum)?, flag(&copy.chmod)?);
+        if checksum.is_some() && (urls.len() != 1 || !paths.is_empty()) {
+            return Err("ADD --checksum is for one URL".into());
         }
-        let contents = Words::new(self.program.escape, Quotes::Keep);
+        // The escape directive does not apply to here-documents.
+        let contents = Words::new('\\', Quotes::Keep);
         let inline = |doc: &HereDoc| {
             let body = match doc.expand {
                 true => contents.expand(&doc.body, &|name| self.lookup(name))?,
@@ -367,18 +447,21 @@ impl Scope<'_> {
             Ok((doc.name.clone(), body))
         };
         Ok(CopyStep {
-            from: copy.from.clone(),
+            from: self.source(copy.from.as_deref())?,
             archive: copy.archive,
-            sources,
+            sources: paths.iter().map(clean_source).collect(),
             inline: copy.here_docs.iter().map(inline).collect::<Result<_, String>>()?,
-            urls: self.expand_all(&copy.urls)?,
-            checksum: copy.checksum.as_deref().map(|raw| self.expand(raw)).transpose()?,
-            exclude: self.expand_all(&copy.exclude)?,
+            urls,
+            checksum,
+            exclude: copy.exclude.clone(),
             parents: copy.parents,
             dest,
-            chown: copy.chown.as_deref().map(|raw| self.expand(raw)).transpose()?,
-            chmod: copy.chmod.as_deref().map(|raw| parse_mode(&self.expand(raw)?)).transpose()?,
-            unpack: copy.unpack,
+            chown: flag(&copy.chown)?,
+            // BuildKit makes the same exception.
+            link: copy.link && chmod.is_none(),
+            chmod: chmod.as_deref().map(Chmod::parse).transpose()?,
+            unpack: copy.unpack.unwrap_or(copy.is_add),
+            unpack_urls: copy.unpack.unwrap_or(false),
         })
     }
 }
@@ -386,14 +469,15 @@ impl Scope<'_> {
 /// Parses the base's ONBUILD instructions. They come from another Dockerfile, so they are attributed to the
 /// FROM line.
 fn triggers(on_build: &[String], line: usize) -> Result<Vec<ParsedInstruction>, BuildError> {
-    if on_build.is_empty() {
-        return Ok(Vec::new());
-    }
-    let text = format!("FROM scratch\n{}", on_build.join("\n"));
-    let wrap_error = |error: BuildError| BuildError::at(line, format!("ONBUILD of the base image: {error}"));
-    let mut program = read(&text, &BTreeMap::new()).map_err(wrap_error)?;
-    let instructions = program.stages.pop().map(|stage| stage.instructions).unwrap_or_default();
-    Ok(instructions.into_iter().map(|parsed| ParsedInstruction { line, ..parsed }).collect())
+    let parse = || {
+        let joined = join(&on_build.join("\n"))?;
+        if joined.lines.len() > INSTRUCTIONS_MAX {
+            return Err(BuildError::at(1, format!("more than {INSTRUCTIONS_MAX} instructions")));
+        }
+        let parsed = joined.lines.iter().map(|trigger| ParsedInstruction::parse(trigger, joined.escape));
+        parsed.map(|parsed| Ok(ParsedInstruction { line, ..parsed? })).collect::<Result<_, BuildError>>()
+    };
+    parse().map_err(|error| BuildError::at(line, format!("ONBUILD of the base image: {error}")))
 }
 
 /// A here-document that names its own interpreter is written to a temporary file and run from there.
@@ -401,25 +485,6 @@ fn as_script(body: &str) -> Vec<String> {
     let wrapper = "f=$(mktemp /tmp/script.XXXXXX) && printf %s \"$1\" >\"$f\" && chmod 700 \"$f\" && \"$f\"; \
                    s=$?; rm -f \"$f\"; exit $s";
     ["/bin/sh", "-c", wrapper, "script", body].map(str::to_owned).to_vec()
-}
-
-fn parse_mode(text: &str) -> Result<u32, String> {
-    let is_octal = (3..=5).contains(&text.len()) && text.bytes().all(|byte| (b'0'..=b'7').contains(&byte));
-    match u32::from_str_radix(text, 8) {
-        Ok(mode) if is_octal && mode <= 0o7777 => Ok(mode),
-        _ => Err(format!("--chmod takes octal digits like 0755, not {text:?}")),
-    }
-}
-
-fn parse_port(text: &str) -> Result<String, String> {
-    let (port, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
-    let is_port = |port: &str| port.parse::<u16>().is_ok_and(|port| port > 0);
-    let is_range = port.split_once('-').is_some_and(|(from, to)| is_port(from) && is_port(to));
-    let protocol = protocol.to_ascii_lowercase();
-    match (is_port(port) || is_range) && matches!(protocol.as_str(), "tcp" | "udp" | "sctp") {
-        true => Ok(format!("{port}/{protocol}")),
-        false => Err(format!("{text} is not a port")),
-    }
 }
 
 #[cfg(test)]

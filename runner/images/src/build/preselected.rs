@@ -4,11 +4,9 @@
 //! The source therefore only determines the leading directories to remove: `src/**/*.py` merges the archive's `src`
 //! into the destination.
 
-use std::borrow::Cow;
-
 use super::BuildError;
-use super::copy::{Selection, SourceMatch};
 use super::plan::CopyStep;
+use super::selection::{Selection, SourceMatch};
 use super::tree::{Tree, join};
 
 /// The characters that start a wildcard in one of the clients.
@@ -16,12 +14,11 @@ const WILDCARDS: [char; 5] = ['*', '?', '[', '{', '('];
 
 pub fn select<'a>(step: &CopyStep, archive: &'a Tree, line: usize) -> Result<Selection<'a>, BuildError> {
     let found = step.sources.iter().map(|source| {
-        let path = literal_prefix(source, archive)
-            .ok_or_else(|| BuildError::at(line, format!("{source} is not among the uploaded files")))?;
-        let name = path.rsplit(|byte| *byte == b'/').next().unwrap_or_default().to_vec();
-        Ok(SourceMatch { path, name, subdir: Vec::new() })
+        literal_prefix(source, archive)
+            .and_then(|path| SourceMatch::new(archive, &path))
+            .ok_or_else(|| BuildError::at(line, format!("{source} is not among the uploaded files")))
     });
-    Ok(Selection { tree: Cow::Borrowed(archive), found: found.collect::<Result<_, BuildError>>()? })
+    Ok(Selection { tree: archive, found: found.collect::<Result<_, BuildError>>()? })
 }
 
 /// Returns the part of `source` before its first wildcard. The clients disagree on the syntax, so the archive

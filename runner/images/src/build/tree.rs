@@ -37,6 +37,8 @@ pub struct Node {
     pub mtime_s: i64,
     pub mtime_ns: u32,
     pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
+    /// Whether this is a directory that has no entry of its own in a tar.
+    pub is_implied: bool,
 }
 
 #[derive(Debug, Clone)]
@@ -154,32 +156,7 @@ impl Tree {
     /// Resolves symlinks in `path` without escaping the tree. Components that do not exist are left
     /// unchanged.
     pub fn resolve(&self, path: &[u8]) -> Result<Vec<u8>, BuildError> {
-        let mut todo: Vec<Vec<u8>> = names(path).rev().map(<[u8]>::to_vec).collect();
-        let mut at: Vec<u8> = Vec::new();
-        let mut links = 0;
-        while let Some(name) = todo.pop() {
-            if name == b".." {
-                at.truncate(at.iter().rposition(|byte| *byte == b'/').unwrap_or(0));
-                continue;
-            }
-            let next = join(&at, &name);
-            let Some(Node { kind: Kind::Symlink(target), .. }) = self.get(&next) else {
-                at = next;
-                continue;
-            };
-            links += 1;
-            if links > LINKS_MAX {
-                return Err(BuildError::Context(format!(
-                    "/{} has too many symbolic links",
-                    display_path(path)
-                )));
-            }
-            if target.starts_with(b"/") {
-                at.clear();
-            }
-            todo.extend(names(target).rev().map(<[u8]>::to_vec));
-        }
-        Ok(at)
+        resolve_links(path, |path| self.get(path))
     }
 
     /// Returns the cached content of `/etc/passwd` or `/etc/group`.
@@ -219,7 +196,8 @@ impl Tree {
     fn add(&mut self, path: Vec<u8>, node: Arc<Node>) {
         for ancestor in ancestors(&path) {
             if !self.get(ancestor).is_some_and(Node::is_dir) {
-                self.overlay.add_dir(ancestor.to_vec(), Arc::new(Node::dir(0o755, 0, 0, 0)));
+                let implied = Node { is_implied: true, ..Node::dir(0o755, 0, 0, 0) };
+                self.overlay.add_dir(ancestor.to_vec(), Arc::new(implied));
             }
         }
         match node.is_dir() {
@@ -231,7 +209,7 @@ impl Tree {
 
 impl Node {
     pub fn dir(mode: u32, uid: u32, gid: u32, mtime_s: i64) -> Node {
-        Node { kind: Kind::Dir, mode, uid, gid, mtime_s, mtime_ns: 0, xattrs: Vec::new() }
+        Node { kind: Kind::Dir, mode, uid, gid, mtime_s, mtime_ns: 0, xattrs: Vec::new(), is_implied: false }
     }
 
     /// An empty file.
@@ -315,6 +293,7 @@ impl TarApplier<'_> {
             mtime_s: entry.mtime_s,
             mtime_ns: entry.mtime_ns,
             xattrs: entry.xattrs,
+            is_implied: false,
         })))
     }
 
@@ -435,6 +414,36 @@ impl<R: Read> Read for CountingReader<R> {
         self.counter.fetch_add(count as u64, Ordering::Relaxed);
         Ok(count)
     }
+}
+
+/// Implements [`Tree::resolve`] for any source of nodes.
+pub fn resolve_links<'a>(
+    path: &[u8],
+    get: impl Fn(&[u8]) -> Option<&'a Node>,
+) -> Result<Vec<u8>, BuildError> {
+    let mut todo: Vec<Vec<u8>> = names(path).rev().map(<[u8]>::to_vec).collect();
+    let mut at: Vec<u8> = Vec::new();
+    let mut links = 0;
+    while let Some(name) = todo.pop() {
+        if name == b".." {
+            at.truncate(at.iter().rposition(|byte| *byte == b'/').unwrap_or(0));
+            continue;
+        }
+        let next = join(&at, &name);
+        let Some(Node { kind: Kind::Symlink(target), .. }) = get(&next) else {
+            at = next;
+            continue;
+        };
+        links += 1;
+        if links > LINKS_MAX {
+            return Err(BuildError::Context(format!("/{} has too many symbolic links", display_path(path))));
+        }
+        if target.starts_with(b"/") {
+            at.clear();
+        }
+        todo.extend(names(target).rev().map(<[u8]>::to_vec));
+    }
+    Ok(at)
 }
 
 pub fn sha256_of(input: &mut impl Read) -> io::Result<[u8; 32]> {

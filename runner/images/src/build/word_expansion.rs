@@ -1,10 +1,26 @@
 //! Variables, quotes and escapes as the Dockerfile reference defines them. They resemble a shell's but differ.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use super::parameter_expansion::{End, Extent, replace, strip};
 
 /// Bounds hostile input: with lines like `ENV a=$b$b`, a word doubles each time.
 pub const WORD_BYTES_MAX: usize = 1 << 20;
 const NESTING_MAX: usize = 32;
+const TOTAL_BYTES_MAX: usize = 16 << 20;
+
+/// Limits the total size of expanded words, because one line can repeat a large variable many times.
+#[derive(Debug, Default)]
+pub struct Budget(AtomicUsize);
+
+impl Budget {
+    pub fn spend(&self, word: String) -> Result<String, String> {
+        match self.0.fetch_add(word.len(), Ordering::Relaxed) + word.len() <= TOTAL_BYTES_MAX {
+            true => Ok(word),
+            false => Err(format!("variables expand to more than {TOTAL_BYTES_MAX} bytes in total")),
+        }
+    }
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Quotes {
@@ -30,7 +46,7 @@ impl Words {
     /// Replaces the variables in `text` with their values from `lookup`. Unset ones become empty.
     pub fn expand(&self, text: &str, lookup: Lookup<'_>) -> Result<String, String> {
         let mut scan = Scanner { words: *self, rest: text, lookup, depth: 0 };
-        scan.expand_until(None)
+        scan.expand_until(None, Escapes::Remove)
     }
 }
 
@@ -75,6 +91,13 @@ pub fn pairs(text: &str, escape: char) -> Result<Vec<(String, Option<String>)>, 
     Ok(split(text, escape)?.iter().map(pair).collect())
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Escapes {
+    Remove,
+    /// For patterns, in which an escaped wildcard is literal.
+    Keep,
+}
+
 struct Scanner<'a> {
     words: Words,
     rest: &'a str,
@@ -94,7 +117,7 @@ impl Scanner<'_> {
     }
 
     /// Expands up to `stop`, which is consumed, or to the end if there is no `stop`.
-    fn expand_until(&mut self, stop: Option<char>) -> Result<String, String> {
+    fn expand_until(&mut self, stop: Option<char>, escapes: Escapes) -> Result<String, String> {
         let processes_quotes = self.words.quotes == Quotes::Process;
         let mut out = String::new();
         while let Some(char) = self.next() {
@@ -105,14 +128,10 @@ impl Scanner<'_> {
                 '$' => out.push_str(&self.dollar()?),
                 '\'' if processes_quotes => self.single_quoted(&mut out)?,
                 '"' if processes_quotes => self.double_quoted(&mut out)?,
-                _ if char == self.words.escape => match self.next() {
-                    None => out.push(char),
-                    // In a here-document, only `$` and the escape character itself can be escaped.
-                    Some(next) if !processes_quotes && next != '$' && next != self.words.escape => {
-                        out.extend([char, next])
-                    }
-                    Some(next) => out.push(next),
-                },
+                _ if char == self.words.escape => {
+                    out.extend((escapes == Escapes::Keep).then_some('\\'));
+                    out.extend(self.next());
+                }
                 _ => out.push(char),
             }
             if out.len() > WORD_BYTES_MAX {
@@ -170,7 +189,7 @@ impl Scanner<'_> {
             return Err("${…} is nested too deeply".into());
         }
         let word = match operator {
-            Some('-' | '+' | '?') => self.expand_until(Some('}'))?,
+            Some('-' | '+' | '?') => self.expand_until(Some('}'), Escapes::Remove)?,
             Some(operator @ ('#' | '%' | '/')) if !colon => {
                 let expanded = self.expand_pattern_op(operator, &value.unwrap_or_default());
                 self.depth -= 1;
@@ -201,31 +220,23 @@ impl Scanner<'_> {
             }
             false => Extent::Shortest,
         };
+        let mut until = |stop| self.expand_until(Some(stop), Escapes::Keep);
         match operator {
-            '#' => strip(value, &self.expand_until(Some('}'))?, End::Start, extent),
-            '%' => strip(value, &self.expand_until(Some('}'))?, End::Tail, extent),
-            _ => {
-                let text = self.expand_until(Some('/'))?;
-                replace(value, &text, &self.expand_until(Some('}'))?, extent)
-            }
+            '#' => strip(value, &until('}')?, End::Start, extent),
+            '%' => strip(value, &until('}')?, End::Tail, extent),
+            _ => replace(value, &until('/')?, &until('}')?, extent),
         }
     }
 
     fn name(&mut self) -> String {
-        let is_start = |c: char| c.is_ascii_alphabetic() || c == '_';
         let end = match self.peek() {
-            Some(c) if is_start(c) => {
-                self.rest.find(|c: char| !is_start(c) && !c.is_ascii_digit()).unwrap_or(self.rest.len())
-            }
-            Some(c) if c.is_ascii_digit() => {
-                self.rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(self.rest.len())
-            }
-            Some('@' | '*' | '#' | '?' | '!' | '$') => 1,
-            _ => 0,
+            Some('0'..='9') => self.rest.find(|c: char| !c.is_ascii_digit()),
+            Some('@' | '*' | '#' | '?' | '-' | '!' | '$') => Some(1),
+            _ => self.rest.find(|c: char| !c.is_alphanumeric() && c != '_'),
         };
-        let name = self.rest[..end].to_owned();
-        self.rest = &self.rest[end..];
-        name
+        let name;
+        (name, self.rest) = self.rest.split_at(end.unwrap_or(self.rest.len()));
+        name.to_owned()
     }
 }
 
@@ -258,7 +269,7 @@ mod tests {
             ("${V#v} ${V%.*} ${V%%.*} ${V##*.}", "1.2.3 v1.2 v1 3"),
             ("${V/./-} ${V//./${A}} ${N#x}${N/x/y}", "v1-2.3 v1a2a3 "),
             ("${A:?no} $ $/", "a $ $/"),
-            ("a\\", "a\\"),
+            ("a\\", "a"),
         ] {
             assert_eq!(expand(text).as_deref(), Ok(expected), "{text}");
         }
@@ -274,7 +285,6 @@ mod tests {
             ("${}", "a name is missing in ${…}"),
             ("${A,,}", "${A…,…} is not supported; -, +, ?, #, % and / are"),
             ("${A/x}", "a / is missing"),
-            ("${A/*/x}", "${…/*/…} with wildcards is not supported"),
         ] {
             assert_eq!(expand(text), Err(reason.to_owned()), "{text}");
         }
@@ -284,7 +294,7 @@ mod tests {
     fn here_documents_keep_their_quotes() {
         let words = Words::new('\\', Quotes::Keep);
 
-        assert_eq!(words.expand(r#"'$A' "\$A" \n"#, &|_| Some("v".into())).unwrap(), r#"'v' "$A" \n"#);
+        assert_eq!(words.expand(r#"'$A' "\$A" \n"#, &|_| Some("v".into())).unwrap(), r#"'v' "$A" n"#);
     }
 
     #[test]

@@ -17,7 +17,7 @@ fn base() -> StageConfig {
 fn plan_with(text: &str, args: &[(&str, &str)]) -> Result<Vec<StagePlan>, BuildError> {
     let args = args.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect();
     let program = read(text, &args)?;
-    (0..program.stages.len()).map(|index| program.plan(index, &base(), &args)).collect()
+    (0..program.stages.len()).map(|index| program.plan(index, &base(), &BTreeMap::new(), &args)).collect()
 }
 
 /// Returns the plan of the last stage.
@@ -62,7 +62,7 @@ fn env_expands_with_values_from_previous_lines() {
         ("ENV a=1\nENV a=2", vec!["a=2"]),
         ("ENV n=a $n=1", vec!["n=a", "=1"]),
         ("ARG x=1\nENV y=$x", vec!["y=1"]),
-        ("ENV x=env\nARG x=arg\nENV y=$x", vec!["x=env", "y=env"]),
+        ("ENV x=env\nARG x=arg\nENV y=$x", vec!["x=env", "y=arg"]),
         ("ENV a=x\\\ny b=2", vec!["a=xy", "b=2"]),
         ("ENV P=$PATH:/x U=${NONE:-d}", vec!["P=/bin:/x", "U=d"]),
     ] {
@@ -76,7 +76,7 @@ fn env_expands_with_values_from_previous_lines() {
 }
 
 #[test]
-fn args_are_scoped_to_their_stage() {
+fn args_take_defaults_global_values_and_overrides() {
     let text = "ARG v=1\nARG w=${v}2\nFROM a$w AS one\nARG v\nRUN one\nFROM one\nRUN two\nARG v=9\nARG HTTP_PROXY\nRUN three";
     let stages = plan_with(text, &[]).unwrap();
     let with_args = plan_with(text, &[("v", "7"), ("NOBODY", "x"), ("HTTP_PROXY", "p")]).unwrap();
@@ -126,7 +126,9 @@ fn run_uses_current_user_workdir_and_network() {
     assert_eq!((runs[0].user.as_str(), runs[0].work_dir.as_str()), ("root", "/"));
     assert_eq!((runs[1].user.as_str(), runs[1].work_dir.as_str()), ("app:1000", "/srv/y/z/u v"));
     assert_eq!((runs[0].network, runs[1].network), (Network::Open, Network::Blocked));
-    assert!(plan.steps.iter().any(|step| step.action == Action::MakeDir("/srv/y/z".into())));
+    assert!(
+        plan.steps.iter().any(|step| matches!(&step.action, Action::MakeDir(dir) if dir.path == "/srv/y/z"))
+    );
 }
 
 #[test]
@@ -147,12 +149,15 @@ fn entrypoint_clears_only_inherited_cmd() {
 #[test]
 fn labels_ports_volumes_and_signals_are_recorded() {
     let config = config(
-        "LABEL a=1 \"b c\"=\"x y\"\nLABEL old style\nEXPOSE 80 53/udp 8000-8010\nVOLUME /a /b\nVOLUME [\"/c\"]\nSTOPSIGNAL SIGQUIT\nHEALTHCHECK CMD x",
+        "LABEL a=1 \"b c\"=\"x y\"\nLABEL old style\nEXPOSE 80 53/udp 8000-8001\nVOLUME /a /b\nVOLUME [\"/c\"]\nSTOPSIGNAL SIGQUIT\nHEALTHCHECK CMD x",
     );
 
     let labels: Vec<_> = config.image.labels.iter().map(|(name, value)| format!("{name}={value}")).collect();
     assert_eq!(labels, ["a=1", "b c=x y", "old=style"]);
-    assert_eq!(config.exposed_ports.into_iter().collect::<Vec<_>>(), ["53/udp", "80/tcp", "8000-8010/tcp"]);
+    assert_eq!(
+        config.exposed_ports.into_iter().collect::<Vec<_>>(),
+        ["53/udp", "80/tcp", "8000/tcp", "8001/tcp"]
+    );
     assert_eq!(config.volumes.into_iter().collect::<Vec<_>>(), ["/a", "/b", "/c"]);
     assert_eq!(config.stop_signal.as_deref(), Some("SIGQUIT"));
 }
@@ -171,7 +176,7 @@ fn copy_resolves_sources_destination_and_owner() {
 
     let flags = copy("ARG u=me\nCOPY --from=first --chown=$u:10 --chmod=755 --link ../../x /y");
     assert_eq!(flags.from, Some(Base::Stage(0)));
-    assert_eq!((flags.chown.as_deref(), flags.chmod), (Some("me:10"), Some(0o755)));
+    assert_eq!((flags.chown.as_deref(), flags.chmod), (Some("me:10"), Some(Chmod::Octal(0o755))));
     assert_eq!(flags.sources, ["x"]);
 
     assert_eq!(copy("COPY --from=0 a /").from, Some(Base::Stage(0)));
@@ -204,13 +209,14 @@ fn onbuild_triggers_run_first_and_are_not_inherited() {
     let on_build = vec!["ARG v=1".to_owned(), "RUN first $v".to_owned()];
     let program = read("FROM base\nRUN then\nONBUILD  RUN  \"a  b\"", &BTreeMap::new()).unwrap();
 
-    let plan = program.plan(0, &StageConfig { on_build, ..base() }, &BTreeMap::new()).unwrap();
+    let plan =
+        program.plan(0, &StageConfig { on_build, ..base() }, &BTreeMap::new(), &BTreeMap::new()).unwrap();
 
     let commands: Vec<_> = runs(&plan).iter().map(|run| run.argv[2].as_str()).collect();
     assert_eq!(commands, ["first $v", "then"]);
     assert_eq!(plan.config.on_build, ["RUN  \"a  b\""]);
     let broken = StageConfig { on_build: vec!["FLY".into()], ..base() };
-    let error = program.plan(0, &broken, &BTreeMap::new()).unwrap_err().to_string();
+    let error = program.plan(0, &broken, &BTreeMap::new(), &BTreeMap::new()).unwrap_err().to_string();
     assert!(error.starts_with("Dockerfile line 1: ONBUILD of the base image"), "{error}");
 }
 
@@ -230,9 +236,9 @@ fn unsupported_syntax_is_rejected_with_line_number() {
         ("FROM a\nRUN x \\\n y\nADD https://x/y.git#main /", "4: ADD of a git repository is not supported"),
         ("FROM a\nADD --checksum=sha256:0 a /", "2: ADD --checksum is for one URL"),
         ("FROM a\nCOPY --keep-git-dir a /", "2: COPY --keep-git-dir is not supported"),
-        ("FROM a\nCOPY a b /c", "2: COPY of several sources needs a destination that ends with /"),
         ("FROM a\nCOPY --from=3 b /c", "2: there is no earlier stage 3"),
-        ("FROM a\nCOPY --chmod=u+x b /c", "2: --chmod takes octal digits like 0755, not \"u+x\""),
+        ("FROM a\nCOPY --chmod=u+q b /c", "2: --chmod takes a mode like 0755"),
+        ("FROM a\nEXPOSE 1-65535 1-65535 1-65535", "2: a stage may expose 131072 ports"),
         ("FROM a\nENV x=${y,,}", "2: ${y…,…} is not supported"),
         ("FROM a\nENV x='", "2: the quote ' is not closed"),
         ("FROM a\nENV x", "2: ENV needs a name and a value"),
@@ -253,7 +259,7 @@ proptest::proptest! {
     #[test]
     fn planning_never_panics(
         lines in proptest::collection::vec(
-            "(FROM|RUN|COPY|ADD|ARG|ENV|ONBUILD|SHELL|# escape=`)?( --(mount|from|parents|exclude|checksum|chmod)=?)?\
+            "(FROM|RUN|COPY|ADD|ARG|ENV|ONBUILD|SHELL|EXPOSE|HEALTHCHECK|# escape=`)?( --(mount|from|parents|exclude|checksum|chmod|interval)=?)?\
              ( ?(base|type=cache|target=/|,|\\$\\{?|[a-z=/.:\"'\\[\\]]|<<E|\\\\|http://x|é)){0,6}",
             0..8,
         )
@@ -271,6 +277,10 @@ fn exponential_variable_growth_is_bounded() {
     let doubling = "ENV a=$a$a\n".repeat(40);
 
     assert!(plan_error(&format!("FROM a\nENV a=xxxx\n{doubling}")).contains("more than"));
+    let repeating = format!("ARG a=x{}{}", " a=$a$a".repeat(19), " b=$a".repeat(40));
+    for text in [format!("{repeating}\nFROM a"), format!("FROM a\n{repeating}")] {
+        assert!(plan_error(&text).contains("in total"));
+    }
 }
 
 #[test]
