@@ -3,6 +3,7 @@
 pub mod builds;
 pub mod catalogue;
 pub mod default_snapshot;
+pub mod dockerfiles;
 pub mod lazy_images;
 pub mod registry;
 pub mod toolchains;

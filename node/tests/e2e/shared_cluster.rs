@@ -11,7 +11,7 @@ use crate::auth::{organizations, ssh_certificates};
 use crate::clients::{cli, e2b, editors, manual, sdk};
 use crate::cluster::{credentials, membership, processes};
 use crate::harness::world::World;
-use crate::images::{builds, catalogue, default_snapshot, registry};
+use crate::images::{builds, catalogue, default_snapshot, dockerfiles, registry};
 use crate::network::{audits, data_path, domains, links, protocols, secrets};
 use crate::observability::{events, monitoring, telemetry};
 use crate::rest::{api, bad_input, coverage, lists, names, regions, warnings};
@@ -48,8 +48,13 @@ pub fn groups() -> Vec<Group> {
         Group {
             suite: Suite::Default,
             runtime: Runtime::Gvisor,
-            concurrent: [&ON_GVISOR.concat(), default_isolation::GVISOR_TESTS, ordinary_tasks::VOLUME_TESTS]
-                .concat(),
+            concurrent: [
+                &ON_GVISOR.concat(),
+                default_isolation::GVISOR_TESTS,
+                dockerfiles::GVISOR_TESTS,
+                ordinary_tasks::VOLUME_TESTS,
+            ]
+            .concat(),
             exclusive: [moves::EXCLUSIVE_TESTS, resumed_memory::EXCLUSIVE_TESTS, services::NODE_LOSS_TESTS]
                 .concat(),
         },
@@ -127,6 +132,7 @@ const ON_GVISOR: &[&[TestCase]] = &[
     databases::TESTS,
     disks::CHECKPOINT_TESTS,
     disks::TESTS,
+    dockerfiles::TESTS,
     e2b::TESTS,
     e2b::images::TESTS,
     links::TESTS,

@@ -355,7 +355,7 @@ pub fn run_python_with_tls(world: &World, script: &str) {
 const SYSTEM_CA_BUNDLE: &str = "/etc/ssl/certs/ca-certificates.crt";
 
 /// Creates a bundle of the system's CAs and the cluster's CA, as an operator would install it.
-fn ca_bundle(world: &World) -> tempfile::NamedTempFile {
+pub fn ca_bundle(world: &World) -> tempfile::NamedTempFile {
     let mut bundle = std::fs::read(SYSTEM_CA_BUNDLE).unwrap_or_default();
     bundle.extend(std::fs::read(&world.cluster.ready.ca_cert).expect("the CA's certificate"));
     let file = tempfile::NamedTempFile::new().expect("create a file");
@@ -365,7 +365,7 @@ fn ca_bundle(world: &World) -> tempfile::NamedTempFile {
 
 /// Builds a Python command with `bundle` mounted over the system's CA bundle in a new mount namespace. The
 /// SDK reads CAs from nowhere else.
-fn python_with_ca_bundle(bundle: &Path, python: &str) -> Command {
+pub fn python_with_ca_bundle(bundle: &Path, python: &str) -> Command {
     let mut command = with_timeout("unshare");
     command.args(["--mount", "sh", "-c", "mount --bind \"$1\" \"$2\" && shift 2 && exec \"$@\"", "sh"]);
     command.arg(bundle).args([SYSTEM_CA_BUNDLE, python]);
