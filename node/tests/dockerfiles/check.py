@@ -1,4 +1,4 @@
-"""Builds the cases with Atoll, and compares the images with the recorded answers.
+"""Builds the cases with Atoll, and compares the images with the recorded results.
 
 Arguments: the atoll binary, a regular expression for the cases' `FILE/NAME`, an API key, and a node's URL.
 The cluster's CA must be among the system's, because the SDK uploads files."""

@@ -1,4 +1,4 @@
-"""Records BuildKit's answers in cases/. Arguments: buildctl and its options, such as `buildctl --addr=unix://PATH`."""
+"""Records BuildKit's results in cases/. Arguments: buildctl and its options, such as `buildctl --addr=unix://PATH`."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-//! Compares the images that Atoll builds with BuildKit's recorded answers. The cases are in `tests/dockerfiles/`.
+//! Compares the images that Atoll builds with BuildKit's recorded results. The cases are in `tests/dockerfiles/`.
 
 use atoll_testkit::fixture;
 
