@@ -153,9 +153,14 @@ async fn set_source(
     template: &str,
     create: &mut CreateSandbox,
 ) -> Result<(), ApiError> {
-    if let Some(image) = images::requested(state, requester, template, &create.labels).await? {
-        create.env.insert(templates::TEMPLATE_VARIABLE.to_owned(), image.clone());
-        create.build = Some(image_template(image)?);
+    let selected = images::in_metadata(state, template, &create.labels)?;
+    let template = selected.as_deref().unwrap_or(template);
+    create.env.insert(templates::TEMPLATE_VARIABLE.to_owned(), template.to_owned());
+    // A build would drop the restrictions of a snapshot with this name.
+    if (selected.is_some() || images::is_reference(template))
+        && !templates::has_name(requester, template).await?
+    {
+        create.build = Some(image_template(template.to_owned())?);
         return Ok(());
     }
     match built_in::stand_in(state, requester, template).await? {

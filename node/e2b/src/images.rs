@@ -5,10 +5,10 @@
 use std::collections::BTreeMap;
 
 use atoll_rest::RestState;
-use atoll_rest::adapter::{ApiError, Requester};
+use atoll_rest::adapter::ApiError;
 
 use crate::built_in;
-use crate::templates::{self, without_default_tag};
+use crate::templates::without_default_tag;
 
 /// Returns whether a template's name has a tag, a digest or a registry. Without one, a mistyped name would start a
 /// stranger's image.
@@ -17,23 +17,19 @@ pub(crate) fn is_reference(template: &str) -> bool {
     without_default_tag(template) == template && (has_registry || template.contains([':', '@']))
 }
 
-/// Returns the image that a create asks for. A template hides all images of its name, whatever their tags.
-pub(crate) async fn requested(
+/// Returns the image or template that a create's metadata selects in place of `base`.
+pub(crate) fn in_metadata(
     state: &RestState,
-    requester: &Requester,
     template: &str,
     metadata: &BTreeMap<String, String>,
 ) -> Result<Option<String>, ApiError> {
     let key = (state.settings.e2b_image_key)();
     match key.as_ref().and_then(|key| metadata.get_key_value(key)) {
+        None => Ok(None),
         Some((_, image)) if without_default_tag(template) == built_in::BASE => Ok(Some(image.clone())),
         Some((key, _)) => Err(ApiError::Invalid(format!(
             "the metadata key {key} selects an image; remove it, or do not give the template {template}"
         ))),
-        None if is_reference(template) && !templates::has_name(requester, template).await? => {
-            Ok(Some(template.to_owned()))
-        }
-        None => Ok(None),
     }
 }
 

@@ -83,7 +83,11 @@ async fn wait_until_running(requester: &Requester, mut view: SandboxView) -> Res
     loop {
         let template = templates::of_sandbox(&view.record.spec);
         match &view.record.phase {
-            Phase::Failed { reason } if view.record.is_disk_awaited() && images::is_reference(template) => {
+            Phase::Failed { reason }
+                if view.record.origin.build.is_some()
+                    && view.record.is_disk_awaited()
+                    && images::is_reference(template) =>
+            {
                 return Err(ApiError::NotFound(format!(
                     "template {template} not found, and it is no usable image: {reason}"
                 )));

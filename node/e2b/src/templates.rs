@@ -96,19 +96,23 @@ pub(crate) async fn versions(requester: &Requester, template: &str) -> Result<Ve
     read(requester, template, false).await
 }
 
+/// A colon before a slash introduces a registry's port, not a tag.
+fn untagged(reference: &str) -> &str {
+    let has_port = reference.split_once(':').is_some_and(|(_, rest)| rest.contains('/'));
+    if has_port { reference } else { Reference::parse(reference).name }
+}
+
 /// Returns whether a template has the name in a reference, with any tag.
 pub(crate) async fn has_name(requester: &Requester, template: &str) -> Result<bool, ApiError> {
-    let name = Reference::parse(template).name;
+    let name = untagged(template);
     if built_in::snapshot_of(name).is_some() || name == built_in::DESKTOP {
         return Ok(true);
     }
     // The template may have just been built through another node.
     for allow_stale in [true, false] {
         let found = requester.perform(ops::FindSnapshots { prefix: name.to_owned(), allow_stale }).await?;
-        let is_match = |(snapshot, _): &(String, _)| match versioned_template(snapshot) {
-            Some(versioned) => Reference::parse(versioned).name == name,
-            None => snapshot == template || snapshot == name,
-        };
+        let is_match =
+            |(snapshot, _): &(String, _)| untagged(versioned_template(snapshot).unwrap_or(snapshot)) == name;
         if found.iter().any(is_match) {
             return Ok(true);
         }

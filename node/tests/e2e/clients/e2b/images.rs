@@ -51,4 +51,11 @@ fn create_from_image(world: &World) {
         (response.status == 400 && response.body.contains("selects an image"), response.body)
     });
     check(json!({ "templateID": "base", "metadata": metadata }));
+
+    let snapshot = &world.cluster.ready.default_snapshot;
+    let created =
+        create(json!({ "templateID": "base", "metadata": { "task_image": snapshot } })).expect(201).json();
+    let info = world.get(US, &format!("/sandbox/{}", created["sandboxID"].as_str().unwrap())).json();
+    drop(world.track(&info));
+    assert_eq!(info["snapshot"], *snapshot, "a snapshot must keep its restrictions");
 }
