@@ -69,7 +69,9 @@ impl GarbageCollector {
                         () = self.reconcile() => {}
                     }
                 }
-                self.collect().await;
+                if self.collect().await.is_some_and(|left_bytes| left_bytes > self.budget_bytes) {
+                    cancel.run_until_cancelled(self.evict_builds()).await;
+                }
                 cancel.run_until_cancelled(self.discard_layers()).await;
             }
         })
@@ -164,13 +166,15 @@ impl GarbageCollector {
         images
     }
 
-    async fn collect(&mut self) {
+    /// Returns the size of the store afterwards, or `None` if the collection failed.
+    async fn collect(&mut self) -> Option<u64> {
         // List these first, so that the state read below includes every snapshot and fork created from them.
         let abandoned = self.abandoned().await;
         // A stale Raft replica could be missing references to local images.
         let (region_synced, cluster_synced) = tokio::join!(self.region.linearize(), self.cluster.linearize());
         if let Err(error) = region_synced {
-            return info!(%error, "skipping blob garbage collection");
+            info!(%error, "skipping blob garbage collection");
+            return None;
         }
         let mut images = self.images_in_use();
         // A partitioned region may have missed a new snapshot of an image that was in use before the
@@ -188,23 +192,37 @@ impl GarbageCollector {
             store.collect(&roots, &cached, budget_bytes)
         };
         let atoll_images::store::GcStats { blobs, bytes, remaining_bytes: left_bytes } =
-            match tokio::task::spawn_blocking(collect).await {
-                Ok(Ok(collected)) => collected,
-                Ok(Err(error)) => return warn!(%error, "cannot collect image blobs"),
-                Err(error) => return warn!(%error, "the blob garbage collection task failed"),
-            };
+            tokio::task::spawn_blocking(collect)
+                .await
+                .inspect_err(|error| warn!(%error, "the blob garbage collection task failed"))
+                .ok()?
+                .inspect_err(|error| warn!(%error, "cannot collect image blobs"))
+                .ok()?;
         if blobs > 0 {
             info!(blobs, bytes, left_bytes, "removed unreferenced image blobs");
         } else if left_bytes > budget_bytes {
             warn!(left_bytes, budget_bytes, "the images in use take more than runtime.store_budget_gib");
         }
-        if left_bytes > budget_bytes {
-            self.evict_builds().await;
-        }
+        Some(left_bytes)
     }
 
     async fn evict_builds(&self) {
-        for key in self.cluster.read(|state| cached_builds::to_evict(state, &self.home, now_ms())) {
+        let candidates = self.cluster.read(|state| cached_builds::candidates(state, &self.home, now_ms()));
+        let store = self.store.clone();
+        let is_stored = move |image: &ImageRef| {
+            image
+                .parse::<Reference>()
+                .ok()
+                .and_then(|name| name.digest())
+                .is_some_and(|digest| store.has_replica(digest))
+        };
+        let keys = tokio::task::spawn_blocking(move || cached_builds::select(candidates, is_stored)).await;
+        for key in keys.unwrap_or_default() {
+            // A create may have used the build during the earlier evictions.
+            let is_idle = |build: &SnapshotRecord| cached_builds::is_idle(build, now_ms());
+            if !self.cluster.read(|state| state.snapshot_by_key(&key).is_some_and(is_idle)) {
+                continue;
+            }
             let evict = ClusterCommand::RemoveSnapshot { key, now_ms: Some(now_ms()) };
             if let Err(error) = self.cluster.propose(evict).await {
                 return debug!(%error, "cannot evict a cached build; will retry");

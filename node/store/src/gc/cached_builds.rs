@@ -1,7 +1,7 @@
 //! Chooses the cached builds to forget while a store exceeds its budget. The next sandbox with the same Dockerfile
 //! builds its image again, and existing sandboxes keep theirs.
 
-use atoll_api::ids::RegionName;
+use atoll_api::ids::{ImageRef, RegionName};
 use atoll_consensus::state::cluster::{ClusterState, SnapshotKey, SnapshotRecord, USE_RESOLUTION_MS};
 
 /// An organization keeps this many of its most recently used builds in any case.
@@ -11,20 +11,34 @@ const EVICTED_DIVISOR: usize = 4;
 /// Each eviction is a Raft command.
 const EVICTED_MAX: usize = 1_000;
 
-/// Returns the least recently used part of the region's idle builds.
-pub(super) fn to_evict(state: &ClusterState, home: &RegionName, now_ms: u64) -> Vec<SnapshotKey> {
-    let is_idle = |build: &SnapshotRecord| {
-        build.last_used_ms().max(build.updated_at_ms).saturating_add(USE_RESOLUTION_MS) < now_ms
-    };
+/// Returns the region's idle builds, least recently used first.
+pub(super) fn candidates(
+    state: &ClusterState,
+    home: &RegionName,
+    now_ms: u64,
+) -> Vec<(SnapshotKey, ImageRef)> {
     let surplus = state
         .own_snapshots
         .values()
         .flat_map(|own| own.cached().take(own.cached().len().saturating_sub(KEPT_BUILDS)));
     let mut builds: Vec<_> =
-        surplus.filter(|(_, build)| build.made_in.as_ref() == Some(home) && is_idle(build)).collect();
+        surplus.filter(|(_, build)| build.made_in.as_ref() == Some(home) && is_idle(build, now_ms)).collect();
     builds.sort_by_key(|(_, build)| build.last_used_ms());
-    builds.truncate(builds.len().div_ceil(EVICTED_DIVISOR).min(EVICTED_MAX));
-    builds.into_iter().map(|(name, build)| build.key(name)).collect()
+    builds.into_iter().map(|(name, build)| (build.key(name), build.image.clone())).collect()
+}
+
+pub(super) fn is_idle(build: &SnapshotRecord, now_ms: u64) -> bool {
+    let used_at_ms = build.last_used_ms().max(build.updated_at_ms);
+    !build.state.is_unfinished() && used_at_ms.saturating_add(USE_RESOLUTION_MS) < now_ms
+}
+
+/// Returns the candidates to evict in one round. Only those that this node stores can free its disk.
+pub(super) fn select(
+    candidates: Vec<(SnapshotKey, ImageRef)>,
+    is_stored: impl Fn(&ImageRef) -> bool,
+) -> Vec<SnapshotKey> {
+    let count = candidates.len().div_ceil(EVICTED_DIVISOR).min(EVICTED_MAX);
+    candidates.into_iter().filter(|(_, image)| is_stored(image)).take(count).map(|(key, _)| key).collect()
 }
 
 #[cfg(test)]
@@ -36,24 +50,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_oldest_idle_builds_of_the_region_are_evicted() {
+    fn only_the_oldest_idle_builds_on_this_node_are_evicted() {
         let (eu, mut state) = ("eu".parse::<RegionName>().unwrap(), ClusterState::default());
         let own = state.own_snapshots.entry(OrganizationId(Uuid::nil())).or_default();
         for n in 0..KEPT_BUILDS as u64 + 9 {
             let listing = if n == 0 { Listing::Listed } else { Listing::Unlisted };
             let base = SnapshotRecord::preloaded(
                 SnapshotId(Uuid::from_u128(n.into())),
-                "a".into(),
+                n.to_string().into(),
                 Default::default(),
                 n,
             );
             own.insert(n.to_string(), SnapshotRecord { listing, made_in: Some(eu.clone()), ..base });
         }
-        let names =
-            |home, now_ms| Vec::from_iter(to_evict(&state, home, now_ms).into_iter().map(|key| key.name));
+        let names = |home, now_ms| {
+            let keys = select(candidates(&state, home, now_ms), |image| *image != "2");
+            Vec::from_iter(keys.into_iter().map(|key| key.name))
+        };
 
         let us = "us".parse().unwrap();
-        assert_eq!(names(&eu, 2 * USE_RESOLUTION_MS), ["1", "2"]);
+        assert_eq!(names(&eu, 2 * USE_RESOLUTION_MS), ["1", "3"]);
         assert!(names(&eu, USE_RESOLUTION_MS).is_empty() && names(&us, 2 * USE_RESOLUTION_MS).is_empty());
     }
 }

@@ -94,11 +94,14 @@ impl Store {
         };
         let mut evictable: Vec<NameRecord> = names.into_iter().filter(is_evictable).collect();
         evictable.sort_by_key(|record| self.last_use(&record.digest));
-        for record in evictable {
-            if stats.remaining_bytes <= budget_bytes {
-                break;
+        let mut evicted = 0;
+        while stats.remaining_bytes > budget_bytes && evicted < evictable.len() {
+            // Batches grow, because each sweep scans the whole store.
+            let end = evictable.len().min(evicted + evicted / 4 + 1);
+            for record in &evictable[evicted..end] {
+                self.names().remove(&record.name)?;
             }
-            self.names().remove(&record.name)?;
+            evicted = end;
             stats.add(self.sweep(needed, &BTreeSet::new(), grace)?);
         }
         self.blobs().remove_partials_older_than(PARTIAL_AGE_MAX)?;
