@@ -146,10 +146,14 @@ impl Replication {
             if is_leader {
                 surveyed = self.survey_or_skip(None).await;
             }
-            let interval = SURVEY_INTERVAL + INTERVAL_PER_OBJECT * surveyed.len() as u32;
             let degraded = surveyed.iter().filter(|assessment| assessment.missing() > 0);
             self.under_replicated.store(degraded.clone().count(), Ordering::Relaxed);
-            let degraded = degraded.map(|assessment| assessment.object.manifest).collect();
+            let degraded: BTreeSet<Digest> = degraded.map(|assessment| assessment.object.manifest).collect();
+            // A repair needs a second survey, which must not wait longer in a large catalogue. Disks are
+            // excluded, because some of their restore points are always in transit.
+            let is_urgent = matches!(self.scope, Scope::Cluster) && !degraded.is_subset(&degraded_before);
+            let counted = if is_urgent { 0 } else { surveyed.len() as u32 };
+            let interval = SURVEY_INTERVAL + INTERVAL_PER_OBJECT * counted;
             // Waiting for a second survey avoids copying a node's data because of a short restart.
             surveyed.retain(|assessment| {
                 assessment.missing() == 0 || degraded_before.contains(&assessment.object.manifest)

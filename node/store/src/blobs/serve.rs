@@ -99,6 +99,8 @@ impl BlobServer {
                     let store = self.store.clone();
                     let mut records =
                         tokio::task::spawn_blocking(move || store.records_with_prefix(&prefix)).await??;
+                    // Each build has a name with a digest, and those must not displace tags.
+                    records.sort_by_key(|record| record.name.contains('@'));
                     records.truncate(MAX_NAME_RECORDS);
                     BlobResponse::NameRecords(records)
                 }
