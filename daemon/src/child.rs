@@ -8,4 +8,5 @@ pub mod output;
 pub mod reaper;
 pub mod reservations;
 pub mod shells;
+pub mod tree;
 pub mod tty;

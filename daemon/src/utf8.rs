@@ -42,6 +42,17 @@ fn is_incomplete(bytes: &[u8]) -> bool {
     std::str::from_utf8(bytes).is_err_and(|error| error.error_len().is_none())
 }
 
+/// Returns the length of an incomplete UTF-8 sequence at the end of `bytes`.
+pub fn incomplete_len(bytes: &[u8]) -> usize {
+    const CHARACTER_BYTES_MAX: usize = 4;
+    let tail = &bytes[bytes.len() - bytes.len().min(CHARACTER_BYTES_MAX - 1)..];
+    let Some(first) = tail.iter().rposition(|byte| byte & 0xC0 == 0xC0) else { return 0 };
+    match std::str::from_utf8(&tail[first..]) {
+        Err(error) if error.error_len().is_none() => tail.len() - first,
+        _ => 0,
+    }
+}
+
 /// Returns the largest character boundary that does not exceed `bytes_max`. It is nonzero if the first
 /// character fits.
 pub fn floor_char_boundary(text: &str, bytes_max: usize) -> usize {

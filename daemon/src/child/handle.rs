@@ -11,7 +11,7 @@ use std::io;
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
-use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::AsyncWriteExt;
 use tokio::net::unix::pipe;
 use tokio::sync::{Mutex, watch};
@@ -21,9 +21,9 @@ use super::output::interleaved::{Interleaved, Source};
 use super::output::split::{ReadUntil, Split};
 use super::output::terminal::PtyReader;
 use super::reaper::{Exit, ExitWatch, Reaper};
+use super::tree::ProcessTree;
 use super::tty::{self, Master, Size};
 use crate::limits::LimitWatch;
-use crate::sys::process_table;
 
 /// What a process's standard streams are connected to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,8 +41,6 @@ pub enum Stdio {
 /// The recipients of a signal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Target {
-    /// The process, but not its children.
-    Process,
     /// The terminal's foreground process group, or the process's group if there is none.
     Foreground,
     /// The process's group, and also the terminal's foreground process group.
@@ -211,9 +209,6 @@ impl Process {
     pub fn signal(&self, target: Target, signal: Signal) {
         let foreground = || self.terminal()?.foreground();
         match target {
-            // A process without a status has not been reaped, so its pid cannot have been reused.
-            Target::Process if self.is_running() => drop(kill_process(self.pid, signal)),
-            Target::Process => {}
             Target::Foreground => match foreground() {
                 Some(group) => drop(kill_process_group(group, signal)),
                 None => self.reaper.signal_group(self.pid, signal),
@@ -228,21 +223,19 @@ impl Process {
         }
     }
 
-    /// Kills the whole session.
-    pub fn kill(&self) {
-        Process::kill_all(&[self]);
+    /// Signals the command that is running, and returns the recipients. On a terminal, that excludes the
+    /// background jobs of earlier commands, and the recipients are not known.
+    pub fn signal_command(&self, signal: Signal) -> Vec<Pid> {
+        if self.has_terminal {
+            self.signal(Target::Groups, signal);
+            return Vec::new();
+        }
+        ProcessTree::of_leaders(&self.reaper, [self.pid]).signal(signal)
     }
 
-    /// Kills several sessions, and reads the process table only once.
-    pub fn kill_all(processes: &[&Process]) {
-        // The groups come first, because a process cannot escape their signal by forking.
-        for process in processes {
-            process.signal(Target::Groups, Signal::KILL);
-        }
-        let leaders: Vec<Pid> = processes.iter().map(|process| process.pid).collect();
-        for pid in process_table::members_of_sessions(&leaders) {
-            let _ = kill_process(pid, Signal::KILL);
-        }
+    /// Kills the whole process tree.
+    pub fn kill(&self) {
+        ProcessTree::of_leaders(&self.reaper, [self.pid]).kill();
     }
 
     fn terminal(&self) -> Option<Arc<Master>> {

@@ -70,6 +70,11 @@ impl Reaper {
         ExitWatch(receiver)
     }
 
+    /// Returns whether `pid` is a registered child that has not been reaped.
+    pub fn has_adopted(&self, pid: Pid) -> bool {
+        self.lock().contains_key(&pid.as_raw_nonzero().get())
+    }
+
     /// Watches whether the sandbox has a process other than the daemon.
     pub fn watch_children(&self) -> watch::Receiver<bool> {
         self.has_children.subscribe()
@@ -77,16 +82,9 @@ impl Reaper {
 
     /// Signals the process group of `leader`. Does nothing if the leader has already been reaped.
     pub fn signal_group(&self, leader: Pid, signal: Signal) {
-        if self.lock().contains_key(&leader.as_raw_nonzero().get()) {
+        if self.has_adopted(leader) {
             // The only possible error is ESRCH, if the leader is a zombie and its group has no live members.
             let _ = rustix::process::kill_process_group(leader, signal);
-        }
-    }
-
-    /// Signals every process in the session of `leader`, except the leader itself.
-    pub fn signal_session_except_leader(&self, leader: Pid, signal: Signal) {
-        for pid in process_table::session_members(leader).into_iter().filter(|pid| *pid != leader) {
-            let _ = rustix::process::kill_process(pid, signal);
         }
     }
 

@@ -17,12 +17,11 @@ mod sources;
 pub mod start;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use nix::sys::signal::Signal;
 use parking_lot::{Mutex, MutexGuard};
-use rustix::process::Pid;
+use rustix::process::{Pid, Signal};
 use time::OffsetDateTime;
 use tokio::sync::watch;
 
@@ -31,19 +30,21 @@ pub use log::{Channel, CursorError, Encoding, Log};
 
 use super::interpreter::Interpreters;
 use super::login_shell::LoginShells;
-use super::session::Sessions;
-use crate::child::handle::{Process, Target};
+use super::session::{Command, Session, Sessions};
+use crate::child::handle::Process;
 use crate::child::reaper::Exit;
 use crate::child::reservations::{Reservation, Reservations};
+use crate::child::tree::{signal_each, wait_for_each};
 use crate::http::websocket::SocketLimiter;
 use crate::sandbox::Sandbox;
 use crate::utf8::floor_char_boundary;
 
-/// Maximum number of running and retained jobs. The oldest finished job is evicted first.
-const JOBS_MAX: usize = 1_000;
+/// Maximum number of finished jobs. The oldest is evicted first.
+const FINISHED_MAX: usize = 1_000;
 /// Maximum length of the command or code stored in a job's record.
 const TEXT_BYTES_MAX: usize = 64 * 1024;
-const RUNNING_MAX: usize = 256;
+/// Excludes the shells of sessions, which have their own limit.
+const RUNNING_MAX: usize = 512;
 /// How long a finished job is retained, unless it is kept until cleanup.
 const FINISHED_JOB_TTL: Duration = Duration::from_secs(600);
 
@@ -90,7 +91,7 @@ impl JobExit {
             Exit::Signal(number) => JobExit {
                 reason: Reason::Signaled,
                 exit_code,
-                signal: Signal::try_from(number).ok().map(Signal::as_str),
+                signal: nix::sys::signal::Signal::try_from(number).ok().map(|signal| signal.as_str()),
             },
         }
     }
@@ -159,8 +160,10 @@ pub struct Job {
 pub enum JobHandle {
     /// A program on pipes or a terminal.
     Process(Process),
-    /// A run in an interpreter or shell session. The task that reads its output forwards signals.
-    Hosted { signals: watch::Sender<Option<Signal>> },
+    /// A run in an interpreter. The task that reads its output interrupts it.
+    Code { interrupt: watch::Sender<()> },
+    /// A command in a shell session. The job's record must not keep their files.
+    InShell { session: Weak<Session>, command: Weak<Command> },
     /// A shell session, whose commands are separate jobs.
     Shell,
 }
@@ -189,28 +192,42 @@ impl Job {
     pub fn leader(&self) -> Option<Pid> {
         match &self.handle {
             JobHandle::Process(process) => Some(process.pid()),
-            JobHandle::Hosted { .. } | JobHandle::Shell => None,
+            JobHandle::Code { .. } | JobHandle::InShell { .. } | JobHandle::Shell => None,
         }
     }
 
-    /// Signals the job's process group and, on a terminal, also the foreground process group.
-    pub fn signal(&self, signal: Signal) {
+    /// Signals the job's processes, and returns the known recipients.
+    pub fn signal(&self, signal: Signal) -> Vec<Pid> {
         match &self.handle {
-            JobHandle::Process(process) => {
-                if let Some(signal) = rustix::process::Signal::from_named_raw(signal as i32) {
-                    process.signal(Target::Groups, signal);
-                }
+            JobHandle::Process(process) => process.signal_command(signal),
+            JobHandle::InShell { session, command } => match session.upgrade().zip(command.upgrade()) {
+                Some((session, command)) => session.signal(&command, signal),
+                None => Vec::new(),
+            },
+            JobHandle::Code { interrupt } => {
+                interrupt.send_replace(());
+                Vec::new()
             }
-            JobHandle::Hosted { signals } => drop(signals.send_replace(Some(signal))),
-            JobHandle::Shell => {}
+            JobHandle::Shell => Vec::new(),
         }
     }
 
-    /// Kills all processes in the job's session.
+    /// Sends `signal` unless the job and the `recipients` of an earlier signal exit within `grace`. A process that
+    /// ignored that signal may outlive the job.
+    pub async fn escalate(&self, mut recipients: Vec<Pid>, grace: Duration, signal: Signal) {
+        let all_exited = async { tokio::join!(self.ended(), wait_for_each(&mut recipients)) };
+        if tokio::time::timeout(grace, all_exited).await.is_err() {
+            let signalled = if self.end().is_none() { self.signal(signal) } else { Vec::new() };
+            recipients.retain(|pid| !signalled.contains(pid));
+            signal_each(&recipients, signal);
+        }
+    }
+
+    /// Kills all of the job's processes.
     pub fn kill(&self) {
         match &self.handle {
             JobHandle::Process(process) => process.kill(),
-            JobHandle::Hosted { .. } | JobHandle::Shell => self.signal(Signal::SIGKILL),
+            _ => drop(self.signal(Signal::KILL)),
         }
     }
 
@@ -259,13 +276,15 @@ impl Jobs {
         if let Some(name) = name.filter(|name| running().any(|job| job.spec.name.as_deref() == Some(*name))) {
             return Err(JobError::NameTaken(name.to_owned()));
         }
-        if running().count() + reservation.others() >= RUNNING_MAX {
+        let commands = running().filter(|job| job.spec.kind != Kind::Session).count();
+        if commands + reservation.others() >= RUNNING_MAX {
             return Err(JobError::TooMany);
         }
         let mut ended: Vec<_> = jobs.values().filter(|job| job.end().is_some()).cloned().collect();
         ended.sort_by_key(|job| job.end().map(|(_, at)| at));
-        for job in ended {
-            if jobs.len() >= JOBS_MAX {
+        let excess = ended.len().saturating_sub(FINISHED_MAX);
+        for (index, job) in ended.iter().enumerate() {
+            if index < excess {
                 jobs.remove(&job.id);
             } else if self.budget.is_nearly_full() {
                 job.log.clear();

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::response::{IntoResponse, Response};
-use rustix::process::{Pid, Signal};
+use rustix::process::Pid;
 use serde_json::json;
 use tokio::io::AsyncWriteExt;
 use tokio::net::unix::pipe;
@@ -32,6 +32,7 @@ use crate::child::output::Stream;
 use crate::child::output::interleaved::{Interleaved, Source};
 use crate::child::output::transcript::Transcript;
 use crate::child::reaper::Reaper;
+use crate::child::tree::ProcessTree;
 use crate::http::errors::ApiError;
 use crate::http::json_stream::JsonStream;
 use crate::limits::LimitWatch;
@@ -56,7 +57,7 @@ pub struct Run {
     pub charts: Option<(OwnedFd, pipe::Receiver)>,
 }
 
-/// Kills the program's session if the request times out or the client disconnects.
+/// Kills the program's process tree if the request times out or the client disconnects.
 struct KillOnDrop<'a> {
     reaper: &'a Reaper,
     leader: Pid,
@@ -66,8 +67,7 @@ struct KillOnDrop<'a> {
 impl Drop for KillOnDrop<'_> {
     fn drop(&mut self) {
         if !self.disarmed {
-            self.reaper.signal_group(self.leader, Signal::KILL);
-            self.reaper.signal_session(self.leader, Signal::KILL);
+            ProcessTree::of_leaders(self.reaper, [self.leader]).kill();
         }
     }
 }

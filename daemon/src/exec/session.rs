@@ -12,18 +12,19 @@
 //! running command gets the shell's exit code.
 
 mod command;
+mod follow;
 mod log;
 mod reply;
 pub mod routes;
 mod sdk;
 mod shell;
+mod stop;
 
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use rustix::process::{Pid, Signal};
@@ -31,8 +32,9 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::AbortHandle;
 
 use crate::child::launch::{Input, Launch, Launcher, Output};
-use crate::child::reaper::{Exit, ExitWatch};
+use crate::child::reaper::Exit;
 use crate::child::reservations::Reservations;
+use crate::child::tree::EarlierProcesses;
 use crate::http::waiters::Waiters;
 use crate::http::websocket::SocketLimiter;
 use crate::sandbox::Sandbox;
@@ -42,18 +44,17 @@ pub use command::Command;
 use command::Stdin;
 pub use log::Source;
 pub use reply::Demuxer;
+use stop::ShellProcess;
 
 pub const ENTRYPOINT: &str = "entrypoint";
 const ENTRYPOINT_COMMAND: &str = "entrypoint_command";
-const SESSIONS_MAX: usize = 256;
+const SESSIONS_MAX: usize = 512;
 const SESSION_ID_BYTES_MAX: usize = 256;
 /// Maximum number of queued commands per session. Further commands are rejected.
 const QUEUE_MAX: usize = 128;
 /// Maximum number of retained commands per session. The oldest finished command and its log are evicted
 /// first.
 const COMMANDS_MAX: usize = 1000;
-/// Grace period between SIGTERM and SIGKILL when a session is deleted.
-const DELETE_GRACE: Duration = Duration::from_secs(2);
 
 #[derive(Debug, thiserror::Error)]
 pub enum SessionError {
@@ -102,8 +103,7 @@ pub struct Session {
 
 struct Shell {
     queue: mpsc::Sender<Arc<Command>>,
-    leader: Pid,
-    exit: ExitWatch,
+    process: ShellProcess,
     driver: AbortHandle,
 }
 
@@ -142,10 +142,11 @@ impl Sessions {
         let variables = launch.env.take_too_long();
         let running = launcher.start(launch, Input::Piped, Output::StdoutOnly).await?;
         let (queue, queue_rx) = mpsc::channel(QUEUE_MAX);
-        let (leader, exit) = (running.pid, running.exit.clone());
-        let dialect = shell::Dialect::detect(shell);
-        let driver = tokio::spawn(shell::drive(running, dialect, variables, queue_rx)).abort_handle();
-        let session = Session::new(id, self.state_dir.clone(), Some(Shell { queue, leader, exit, driver }));
+        let process =
+            ShellProcess { pid: running.pid, exit: running.exit.clone(), reaper: launcher.reaper.clone() };
+        let driver =
+            tokio::spawn(shell::drive(running, shell.to_owned(), variables, queue_rx)).abort_handle();
+        let session = Session::new(id, self.state_dir.clone(), Some(Shell { queue, process, driver }));
         self.lock().insert(id.to_owned(), Arc::new(session));
         Ok(())
     }
@@ -183,15 +184,16 @@ impl Sessions {
         self.lock().values().filter(|session| session.id != ENTRYPOINT).cloned().collect()
     }
 
-    /// Deletes a session and terminates its processes. The ID can be reused immediately.
-    pub async fn delete(&self, id: &str, launcher: &Launcher) -> Result<(), SessionError> {
+    /// Deletes a session and terminates its shell and its running command. The ID can be reused immediately.
+    pub async fn delete(&self, id: &str) -> Result<(), SessionError> {
         if id == ENTRYPOINT {
             return Err(SessionError::Reserved(id.to_owned()));
         }
         let session = self.lock().remove(id).ok_or_else(|| SessionError::Unknown(id.to_owned()))?;
         let shell = session.shell.as_ref().ok_or_else(|| SessionError::Reserved(id.to_owned()))?;
-        launcher.reaper.terminate_session(shell.leader, DELETE_GRACE).await;
-        let exit = shell.exit.clone().exited().await;
+        let earlier = session.commands().iter().find_map(|command| command.earlier_processes());
+        shell.process.terminate(earlier.unwrap_or_else(EarlierProcesses::record)).await;
+        let exit = shell.process.exit.clone().exited().await;
         shell.driver.abort();
         for command in session.commands() {
             command.finish_if_running(exit.shell_code());
@@ -227,28 +229,21 @@ impl Session {
         self.submit(text, Stdin::Empty, launcher, workers)
     }
 
-    /// Cancels a queued command. For a running command, signals every process in the session except the
-    /// shell.
-    pub fn signal(&self, command: &Command, signal: nix::sys::signal::Signal, launcher: &Launcher) {
-        let was_queued = command.cancel(128 + signal as i32);
-        if let Some(shell) = self.shell.as_ref().filter(|_| !was_queued && command.exit_code().is_none())
-            && let Some(signal) = Signal::from_named_raw(signal as i32)
-        {
-            launcher.reaper.signal_session_except_leader(shell.leader, signal);
-        }
+    /// Cancels a queued command, or signals the processes of a running command and returns them.
+    pub fn signal(&self, command: &Arc<Command>, signal: Signal) -> Vec<Pid> {
+        command.cancel(128 + signal.as_raw());
+        self.shell.as_ref().map(|shell| shell.process.signal_command(command, signal)).unwrap_or_default()
     }
 
-    /// Kills all of the session's processes, including its shell.
-    pub fn kill(&self, launcher: &Launcher) {
-        if let Some(shell) = &self.shell {
-            launcher.reaper.signal_session(shell.leader, Signal::KILL);
-        }
+    /// Returns the shell's pid, or `None` for the entrypoint session.
+    pub fn leader(&self) -> Option<Pid> {
+        self.shell.as_ref().map(|shell| shell.process.pid)
     }
 
     /// Waits for the shell to exit. Returns `None` for the entrypoint session.
     pub async fn ended(&self) -> Option<Exit> {
         match &self.shell {
-            Some(shell) => Some(shell.exit.clone().exited().await),
+            Some(shell) => Some(shell.process.exit.clone().exited().await),
             None => None,
         }
     }
@@ -262,7 +257,7 @@ impl Session {
         workers: &Workers,
     ) -> Result<Arc<Command>, SessionError> {
         let shell = self.shell.as_ref().ok_or_else(|| SessionError::Reserved(self.id.clone()))?;
-        if shell.exit.status().is_some() {
+        if shell.process.exit.status().is_some() {
             return Err(SessionError::Ended);
         }
         let permit = shell.queue.try_reserve().map_err(|error| match error {

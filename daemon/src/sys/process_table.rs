@@ -24,17 +24,15 @@ const TICKS_PER_SECOND: u64 = 100;
 
 /// Returns the live processes in the session of `leader`.
 pub fn session_members(leader: Pid) -> Vec<Pid> {
-    members_of_sessions(&[leader])
+    pids().filter(|pid| session_of(*pid) == Some(leader) && is_alive(*pid)).collect()
 }
 
-/// Like [`session_members`], with one pass over the table for all sessions.
-pub fn members_of_sessions(leaders: &[Pid]) -> Vec<Pid> {
-    let is_member = |pid: &Pid| session_of(*pid).is_some_and(|session| leaders.contains(&session));
-    pids().filter(is_member).filter(|pid| is_alive(*pid)).collect()
+pub fn parent_of(pid: Pid) -> Option<Pid> {
+    Pid::from_raw(read_entry(pid.as_raw_nonzero().get())?.parent)
 }
 
 /// This is much cheaper than reading `/proc`, especially on gVisor.
-fn session_of(pid: Pid) -> Option<Pid> {
+pub fn session_of(pid: Pid) -> Option<Pid> {
     // rustix's wrapper does not expect the ID 0, which stands for a session outside the PID namespace.
     let session = nix::unistd::getsid(Some(nix::unistd::Pid::from_raw(pid.as_raw_nonzero().get())));
     Pid::from_raw(session.ok()?.as_raw())

@@ -132,6 +132,24 @@ async fn terminal_is_resized_and_receives_streamed_input() {
 
 #[tokio::test]
 #[ignore = "needs root"]
+async fn kill_reaches_children_in_other_groups_and_sessions() {
+    let world = World::new().await;
+    let pid = || std::fs::read_to_string(world.home().join("pid")).unwrap_or_default();
+    let kill = async {
+        eventually("the child has started", async || pid().ends_with('\n')).await;
+        wait_for_processes(&world, 1).await;
+        let request = json!({ "process": { "tag": "t" }, "signal": "SIGNAL_SIGKILL" });
+        process(&world, "SendSignal", request).await.expect(200);
+    };
+
+    tokio::join!(run(&world, "timeout 600 setsid --wait sh -c 'echo $$ > pid; sleep 600' | cat", &[]), kill);
+
+    eventually("the child is gone", async || !std::fs::exists(format!("/proc/{}", pid().trim())).unwrap())
+        .await;
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
 async fn process_is_killed_at_its_deadline_but_survives_a_disconnect() {
     let world = World::new().await;
     let messages = run(&world, "exec sleep 600", &[("connect-timeout-ms", "50")]).await;

@@ -130,7 +130,7 @@ async fn session_commands_are_cancelled_individually() {
     };
     let first = run("trap '' TERM; until [ -e go ]; do sleep 0.02; done; echo $S", 0).await;
     let second = run("echo never", 0).await;
-    let slow = run("sleep 1000", 1500).await;
+    let slow = run("sleep 1000; touch rest", 1500).await;
 
     // Signalling a queued command cancels it.
     world.post(&format!("{}/signals", path(&second)), json!({ "signal": "SIGTERM" })).await.expect(204);
@@ -138,8 +138,10 @@ async fn session_commands_are_cancelled_individually() {
     assert_eq!(end(&second).await["exitCode"], 143);
     assert_eq!(end(&first).await["exitCode"], 0);
     assert_eq!(end(&slow).await["reason"], "timed_out");
-    // A loop in the shell itself can only be stopped by killing the shell.
-    assert_eq!(end(&run("while :; do :; done", 300).await).await["reason"], "timed_out");
+    assert!(!world.home().join("rest").exists());
+    // Without the trap that ends a command, a loop can only be stopped by killing the shell.
+    assert_eq!(end(&run("trap - URG", 0).await).await["exitCode"], 0);
+    assert_eq!(end(&run("while :; do sleep 1; done", 300).await).await["reason"], "timed_out");
     let request = json!({ "shellCommand": "true", "sessionId": session["id"] });
     assert_eq!(world.post("/v2/processes", request).await.status, 410);
 }
@@ -190,7 +192,7 @@ async fn invalid_requests_start_no_job() {
 #[tokio::test]
 #[ignore = "needs root"]
 async fn running_job_count_is_limited() {
-    const RUNNING_MAX: usize = 256;
+    const RUNNING_MAX: usize = 512;
     let world = World::new().await;
     for _ in 0..RUNNING_MAX {
         start_job(&world, json!({ "argv": ["sleep", "600"], "tag": "many" })).await;

@@ -1,10 +1,14 @@
 //! Shell sessions: sequential commands, input and log streaming.
 
+use std::time::Duration;
+
 use axum::body::Body;
 use futures_util::{SinkExt, StreamExt};
 use hyper::Method;
 use serde_json::{Value, json};
+use tokio::io::AsyncReadExt;
 use tokio_tungstenite::tungstenite::Message;
+use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 
 use crate::world::{NEW_SDK, Setup, Socket, World, eventually};
@@ -87,6 +91,8 @@ async fn malformed_command_does_not_affect_the_next() {
             ("set -C; alias echo=false; echo() { :; }", "", Some(0)),
             ("printf still", "still", Some(0)),
             ("sleep 300 & printf bg", "bg", Some(0)),
+            ("PATH=; IFS=0", "", Some(0)),
+            ("printf still", "still", Some(0)),
         ] {
             let result = exec(&world, command).await;
             assert_eq!(result["stdout"], stdout, "{command:?} in {shells:?}: {result}");
@@ -212,6 +218,38 @@ async fn follower_receives_all_of_a_large_log() {
     let expected: String = (1..=300_000).map(|number| format!("{number}\n")).collect();
     assert_eq!(code, CloseCode::Normal);
     assert!(text == expected, "{} of {} bytes", text.len(), expected.len());
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn async_python_follower_never_has_a_full_queue() {
+    const QUEUE_BYTES: usize = 128 * 1024;
+    let world = with_session().await;
+    let command = exec(&world, "yes $(printf %0999d 0) | head -n 1000").await;
+    let id = command["cmdId"].as_str().unwrap();
+    let url = format!("ws://sandbox/process/session/s/command/{id}/logs?follow=true");
+    let mut request = url.into_client_request().unwrap();
+    request.headers_mut().insert("x-daytona-source", "sdk-python-async".parse().unwrap());
+    let connect =
+        async || tokio_tungstenite::client_async(request.clone(), world.connect().await).await.unwrap().0;
+
+    let (mut stalled, mut queue) = (connect().await, vec![0; QUEUE_BYTES]);
+    let filled =
+        tokio::time::timeout(Duration::from_millis(500), stalled.get_mut().read_exact(&mut queue)).await;
+    assert!(filled.is_err(), "{filled:?}");
+
+    let mut socket = connect().await;
+    let (mut received, mut acknowledged) = (0, 0);
+    loop {
+        match socket.next().await.unwrap().unwrap() {
+            Message::Binary(frame) => received += frame.len(),
+            Message::Ping(_) => acknowledged = received,
+            Message::Close(frame) => break assert_eq!(frame.unwrap().code, CloseCode::Normal),
+            other => panic!("{other:?}"),
+        }
+        assert!(received - acknowledged < QUEUE_BYTES);
+    }
+    assert_eq!((received, acknowledged), (1_003_000, 1_003_000));
 }
 
 #[tokio::test]

@@ -91,7 +91,7 @@ impl Scenario {
     fn new(random: &mut Random, stdio: Stdio, ending: Ending) -> Scenario {
         let operation = |random: &mut Random| match random.below(8) {
             0 | 1 => Operation::Resize(random.size()),
-            2 => Operation::Signal(random.pick(&[Target::Process, Target::Foreground, Target::Groups])),
+            2 => Operation::Signal(random.pick(&[Target::Foreground, Target::Groups])),
             3 => Operation::Suspend(random.below(10) as u64),
             _ => {
                 let limit = random.pick(&[2, 100, 5_000, 100_000]);
@@ -274,7 +274,7 @@ fn scenarios(random: &mut Random) -> Vec<Scenario> {
         Stdio::Split(Input::Piped, ReadUntil::Eof),
         Stdio::Merged(Input::Piped),
     ] {
-        let target = random.pick(&[Target::Process, Target::Foreground, Target::Groups]);
+        let target = random.pick(&[Target::Foreground, Target::Groups]);
         let signal = Ending::Signal(target, random.pick(&[Signal::TERM, Signal::HUP, Signal::KILL]));
         let end_of_input =
             if matches!(stdio, Stdio::Terminal(_)) { Ending::ExitDuringWrite } else { Ending::EndOfInput };

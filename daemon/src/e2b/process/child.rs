@@ -9,7 +9,7 @@ use rustix::process::Signal;
 use super::fanout::Fanout;
 use super::messages::{Config, InputData, StartRequest, data_event, end_event};
 use crate::child::environment::DEFAULT_TERM;
-use crate::child::handle::{HandleError, Process, ProcessOutput, Stdio, Target};
+use crate::child::handle::{HandleError, Process, ProcessOutput, Stdio};
 use crate::child::launch::{Input, Launch};
 use crate::child::output::interleaved::Source;
 use crate::child::output::split::ReadUntil;
@@ -66,9 +66,11 @@ impl Child {
         self.process.is_running()
     }
 
-    /// Signals only the process itself, as E2B does.
+    /// Unlike at E2B, the signal also reaches the command's children. Those of a command that has exited keep running.
     pub async fn signal(&self, signal: Signal) {
-        self.process.signal(Target::Process, signal);
+        if self.is_running() {
+            self.process.signal_command(signal);
+        }
         if signal == Signal::KILL {
             let _ = tokio::time::timeout(KILL_TIMEOUT, self.process.exited()).await;
         }

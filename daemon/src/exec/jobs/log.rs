@@ -11,6 +11,8 @@ use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 use tokio::sync::watch;
 
+use crate::utf8::incomplete_len;
+
 /// Maximum size of one job's log.
 const LOG_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Budget for all logs. While it is exceeded, a log that grows is trimmed to `OVER_BUDGET_BYTES_MAX`.
@@ -200,7 +202,7 @@ impl Log {
             let mut bytes = &chunk.bytes[skipped.min(chunk.bytes.len())..];
             let may_grow = index + 1 == inner.chunks.len() && !inner.is_closed;
             if encoding == Encoding::Text && may_grow && chunk.channel.is_text() {
-                bytes = &bytes[..bytes.len() - incomplete_utf8_len(bytes)];
+                bytes = &bytes[..bytes.len() - incomplete_len(bytes)];
             }
             if bytes.is_empty() {
                 break;
@@ -241,7 +243,7 @@ impl Inner {
                 // Move an incomplete trailing character to the new chunk.
                 let previous = last.filter(|last| last.channel == channel && channel.is_text());
                 let carried = previous.map_or(Vec::new(), |last| {
-                    last.bytes.split_off(last.bytes.len() - incomplete_utf8_len(&last.bytes))
+                    last.bytes.split_off(last.bytes.len() - incomplete_len(&last.bytes))
                 });
                 let start = start - carried.len() as u64;
                 self.chunks.push_back(Chunk { channel, at_ms, start, bytes: [&carried, bytes].concat() });
@@ -263,17 +265,6 @@ impl Inner {
 impl Drop for Log {
     fn drop(&mut self) {
         self.clear();
-    }
-}
-
-/// Returns the length of an incomplete UTF-8 sequence at the end of `bytes`.
-fn incomplete_utf8_len(bytes: &[u8]) -> usize {
-    const CHARACTER_BYTES_MAX: usize = 4;
-    let tail = &bytes[bytes.len() - bytes.len().min(CHARACTER_BYTES_MAX - 1)..];
-    let Some(first) = tail.iter().rposition(|byte| byte & 0xC0 == 0xC0) else { return 0 };
-    match std::str::from_utf8(&tail[first..]) {
-        Err(error) if error.error_len().is_none() => tail.len() - first,
-        _ => 0,
     }
 }
 

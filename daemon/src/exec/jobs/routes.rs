@@ -10,7 +10,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use nix::sys::signal::Signal;
+use rustix::process::Signal;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use time::OffsetDateTime;
@@ -21,8 +21,9 @@ use super::start::{Command, build_launch, resolve_program, run_program};
 use super::{
     CursorError, Encoding, Job, JobError, JobHandle, JobSpec, JobState, KeepLogs, Kind, follow, sources,
 };
-use crate::child::handle::{HandleError, Process, Stdio};
+use crate::child::handle::{HandleError, Stdio};
 use crate::child::launch::Input;
+use crate::child::tree::ProcessTree;
 use crate::child::tty::Size;
 use crate::exec::request_env::{checked_envs, checked_program_envs};
 use crate::http::errors::{ApiError, JsonBody, Params, Verbatim};
@@ -297,7 +298,7 @@ pub async fn delete(
     let job = state.jobs.find(&id)?;
     if matches!(job.handle, JobHandle::Shell) {
         // The session may already have exited.
-        let _ = state.sessions.delete(&job.id, &state.sandbox.launcher).await;
+        let _ = state.sessions.delete(&job.id).await;
     } else if job.end().is_none() {
         job.kill();
     }
@@ -420,23 +421,21 @@ pub async fn signal(
     let parse = |name: Option<String>, default| match name {
         None => Ok(default),
         Some(name) => {
-            name.parse::<Signal>().map_err(|_| ApiError::bad_request(format!("there is no signal {name}")))
+            let number = name.parse::<nix::sys::signal::Signal>().ok();
+            let signal = number.and_then(|number| Signal::from_named_raw(number as i32));
+            signal.ok_or_else(|| ApiError::bad_request(format!("there is no signal {name}")))
         }
     };
-    let signal = parse(request.signal, Signal::SIGTERM)?;
-    let escalation = parse(request.escalate_to, Signal::SIGKILL)?;
+    let signal = parse(request.signal, Signal::TERM)?;
+    let escalation = parse(request.escalate_to, Signal::KILL)?;
     let job = state.jobs.find(&id)?;
     if job.end().is_some() {
         return Err(ApiError::process_terminal("the process has ended"));
     }
-    job.signal(signal);
+    let recipients = job.signal(signal);
     if let Some(after_ms) = request.escalate_after_ms {
         let after = Duration::from_millis(after_ms.min(ESCALATE_AFTER_MAX_MS));
-        tokio::spawn(async move {
-            if tokio::time::timeout(after, job.ended()).await.is_err() {
-                job.signal(escalation);
-            }
-        });
+        tokio::spawn(async move { job.escalate(recipients, after, escalation).await });
     }
     Ok(StatusCode::NO_CONTENT)
 }
@@ -499,7 +498,7 @@ pub async fn resize(
     let job = state.jobs.find(&id)?;
     let resized = match &job.handle {
         JobHandle::Process(process) => process.resize(size),
-        JobHandle::Hosted { .. } | JobHandle::Shell => Err(HandleError::NoTerminal),
+        JobHandle::Code { .. } | JobHandle::InShell { .. } | JobHandle::Shell => Err(HandleError::NoTerminal),
     };
     match resized {
         Ok(()) => Ok(StatusCode::NO_CONTENT),
@@ -522,17 +521,20 @@ pub async fn kill_by_tag(
 ) -> Result<Json<Value>, ApiError> {
     let is_selected = |job: &Arc<Job>| job.spec.tag.as_ref() == Some(&request.tag) && job.end().is_none();
     let jobs: Vec<Arc<Job>> = state.jobs.list().into_iter().filter(is_selected).collect();
-    let (mut processes, mut shells) = (Vec::new(), Vec::new());
+    let (mut leaders, mut shells) = (Vec::new(), Vec::new());
     for job in &jobs {
         match &job.handle {
-            JobHandle::Process(process) => processes.push(process),
-            JobHandle::Shell => shells.push(&job.id),
-            JobHandle::Hosted { .. } => job.kill(),
+            JobHandle::Process(process) => leaders.push(process.pid()),
+            JobHandle::Shell => {
+                leaders.extend(state.sessions.find(&job.id).ok().and_then(|session| session.leader()));
+                shells.push(&job.id);
+            }
+            JobHandle::Code { .. } | JobHandle::InShell { .. } => job.kill(),
         }
     }
-    Process::kill_all(&processes);
+    ProcessTree::of_leaders(&state.sandbox.launcher.reaper, leaders).kill();
     for id in shells {
-        let _ = state.sessions.delete(id, &state.sandbox.launcher).await;
+        let _ = state.sessions.delete(id).await;
     }
     let timeout_ms = request.timeout_ms.unwrap_or(KILL_TIMEOUT_DEFAULT_MS).min(KILL_TIMEOUT_MAX_MS);
     let all_exited = async {

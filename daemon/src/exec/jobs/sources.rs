@@ -2,22 +2,17 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
-use nix::sys::signal::Signal;
 use serde_json::json;
 use tokio::sync::{mpsc, watch};
 
-use super::start::new_id;
+use super::start::{new_id, with_timeout};
 use super::{Channel, Job, JobExit, JobHandle, JobSpec, JobState, Reason};
 use crate::child::environment::{ProgramEnv, Variables};
 use crate::exec::interpreter::{self, Frame, Language, RunEvent};
 use crate::exec::session::{Command, Demuxer, Source};
 use crate::http::errors::ApiError;
 use crate::sys::clock::now_ms;
-
-/// How long to wait for a timed-out command to exit after SIGKILL.
-const KILL_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub async fn run_code(
     state: &Arc<JobState>,
@@ -31,19 +26,14 @@ pub async fn run_code(
     let params = interpreter::RunRequest { code, envs, cwd, timeout: spec.timeout, report_results: true };
     let events = state.interpreters.submit(&state.sandbox, language, spec.session_id.as_deref(), params);
     let events = events.map_err(ApiError::from_context_error)?;
-    let signals = watch::Sender::new(None);
-    let stop = signals.subscribe();
-    let job = state.jobs.add(new_id(), spec, JobHandle::Hosted { signals });
+    let (interrupt, stop) = watch::channel(());
+    let job = state.jobs.add(new_id(), spec, JobHandle::Code { interrupt });
     // The task exits when the run finishes.
     tokio::spawn(read_code(job.clone(), events, stop));
     Ok(job)
 }
 
-async fn read_code(
-    job: Arc<Job>,
-    mut events: mpsc::Receiver<RunEvent>,
-    mut stop: watch::Receiver<Option<Signal>>,
-) {
+async fn read_code(job: Arc<Job>, mut events: mpsc::Receiver<RunEvent>, mut stop: watch::Receiver<()>) {
     let mut has_failed = false;
     let end = loop {
         let next = tokio::select! {
@@ -122,44 +112,13 @@ pub async fn run_in_shell(state: &Arc<JobState>, spec: JobSpec, line: String) ->
     let session =
         state.sessions.find(&session_id).map_err(|error| ApiError::session_not_found(error.to_string()))?;
     let command = session.run(line, &state.sandbox.launcher, &state.sandbox.workers)?;
-    let signals = watch::Sender::new(None);
-    let mut signal_rx = signals.subscribe();
-    let job = state.jobs.add(new_id(), spec, JobHandle::Hosted { signals });
-    let (running, state) = (job.clone(), state.clone());
+    let handle = JobHandle::InShell { session: Arc::downgrade(&session), command: Arc::downgrade(&command) };
+    let job = state.jobs.add(new_id(), spec, handle);
+    let running = job.clone();
     // The task exits with the command or its session.
     tokio::spawn(async move {
-        let stop = |signal| session.signal(&command, signal, &state.sandbox.launcher);
-        let forward_signals = async {
-            while signal_rx.changed().await.is_ok() {
-                let signal = *signal_rx.borrow_and_update();
-                stop(signal.unwrap_or(Signal::SIGTERM));
-            }
-        };
-        let timed_out = async {
-            match running.spec.timeout {
-                Some(timeout) => {
-                    command.started().await;
-                    tokio::time::sleep(timeout).await;
-                }
-                None => std::future::pending().await,
-            }
-        };
-        let mut reading = std::pin::pin!(read_command(&running, &command));
-        let end = tokio::select! {
-            end = &mut reading => end,
-            () = forward_signals => JobExit::failed(),
-            () = timed_out => {
-                stop(Signal::SIGKILL);
-                match tokio::time::timeout(KILL_TIMEOUT, &mut reading).await {
-                    Ok(end) => end.timed_out(),
-                    // The shell itself is busy, for example in a loop.
-                    Err(_) => {
-                        session.kill(&state.sandbox.launcher);
-                        reading.await.timed_out()
-                    }
-                }
-            }
-        };
+        command.dequeued().await;
+        let end = with_timeout(&running, read_command(&running, &command)).await;
         running.finish(end);
     });
     Ok(job)

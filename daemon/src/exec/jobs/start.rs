@@ -111,7 +111,7 @@ async fn read_program(job: Arc<Job>, process: Process, mut output: ProcessOutput
 }
 
 /// Awaits `completion`, killing all of the job's processes if its timeout expires.
-async fn with_timeout(job: &Job, completion: impl Future<Output = JobExit>) -> JobExit {
+pub async fn with_timeout(job: &Job, completion: impl Future<Output = JobExit>) -> JobExit {
     let mut completion = std::pin::pin!(completion);
     let Some(timeout) = job.spec.timeout else { return completion.await };
     match tokio::time::timeout(timeout, &mut completion).await {

@@ -14,6 +14,7 @@ use tokio::net::unix::pipe;
 
 use super::log::{Log, Source};
 use super::watch;
+use crate::child::tree::EarlierProcesses;
 use crate::state_dir::{ScratchDir, StateDir};
 use crate::sys::workers::Workers;
 
@@ -60,6 +61,8 @@ pub struct Command {
     input: tokio::sync::Mutex<Option<pipe::Sender>>,
     exit_code: watch::Sender<Option<i32>>,
     has_started: watch::Sender<bool>,
+    /// Set while a shell runs the command.
+    earlier_processes: Mutex<Option<EarlierProcesses>>,
     /// Holds the output FIFOs until the driver takes them.
     pub fifos: Mutex<Option<OutputFifos>>,
     /// Holds the log and the files of [`ShellCommand`].
@@ -89,6 +92,7 @@ impl Command {
             input: Default::default(),
             exit_code: watch::Sender::new(None),
             has_started: watch::Sender::new(true),
+            earlier_processes: Mutex::default(),
             fifos: Mutex::default(),
             _dir: dir,
         }
@@ -137,6 +141,7 @@ impl Command {
             input: tokio::sync::Mutex::new(input),
             exit_code: watch::Sender::new(None),
             has_started: watch::Sender::new(false),
+            earlier_processes: Mutex::default(),
             fifos: Mutex::new(Some(OutputFifos { stdout, stderr, keep_open })),
             _dir: Some(dir),
         })
@@ -183,7 +188,13 @@ impl Command {
         self.input.lock().await.take();
     }
 
+    /// Returns the processes that existed when the command started, or `None` unless it is running.
+    pub fn earlier_processes(&self) -> Option<EarlierProcesses> {
+        self.earlier_processes.lock().clone()
+    }
+
     pub fn finish_if_running(&self, exit_code: i32) {
+        *self.earlier_processes.lock() = None;
         self.exit_code.send_if_modified(|current| {
             let is_running = current.is_none();
             if is_running {
@@ -207,23 +218,27 @@ impl Command {
     pub fn start(&self) -> Option<OutputFifos> {
         let fifos = self.take_fifos();
         if fifos.is_some() {
+            *self.earlier_processes.lock() = Some(EarlierProcesses::record());
             self.has_started.send_replace(true);
         }
         fifos
     }
 
-    pub async fn started(&self) {
-        // The channel cannot close, because `self` owns the sender.
-        let _ = self.has_started.subscribe().wait_for(|has_started| *has_started).await;
+    /// Waits until the command has started, or has finished without starting.
+    pub async fn dequeued(&self) {
+        let (mut has_started, mut exit_code) = (self.has_started.subscribe(), self.watch_exit_code());
+        // The channels cannot close, because `self` owns the senders.
+        tokio::select! {
+            _ = has_started.wait_for(|has_started| *has_started) => {}
+            _ = exit_code.wait_for(Option::is_some) => {}
+        }
     }
 
-    /// Cancels the command if it is still queued, and returns whether it was.
-    pub fn cancel(&self, exit_code: i32) -> bool {
-        let was_queued = self.take_fifos().is_some();
-        if was_queued {
+    /// Cancels the command if it is still queued.
+    pub fn cancel(&self, exit_code: i32) {
+        if self.take_fifos().is_some() {
             self.finish_if_running(exit_code);
         }
-        was_queued
     }
 
     fn take_fifos(&self) -> Option<OutputFifos> {

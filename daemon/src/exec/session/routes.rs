@@ -1,36 +1,29 @@
 //! HTTP handlers for `/process/session…`, backed by [`super::Sessions`].
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::Json;
+use axum::extract::ws::WebSocketUpgrade;
 use axum::extract::ws::rejection::WebSocketUpgradeRejection;
-use axum::extract::ws::{Message, WebSocket, WebSocketUpgrade, close_code};
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
-use bytes::Bytes;
-use futures_util::stream::SplitSink;
-use futures_util::{SinkExt, StreamExt};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::command::{Echo, InputError, Stdin};
-use super::log::{Log, Source, safe_prefix_len};
+use super::follow::send_log;
+use super::log::{Log, Source};
 use super::reply::{Part, Reply};
-use super::sdk::LogFormat;
+use super::sdk::{FlowControl, LogFormat};
 use super::{Command, ENTRYPOINT, Session, SessionError, SessionState};
 use crate::child::launch::Launch;
 use crate::http::errors::{ApiError, JsonBody, Params};
 use crate::http::json_stream::{JsonStream, plain_text};
-use crate::http::websocket::{accept, choose_first_protocol, close};
+use crate::http::websocket::{accept, choose_first_protocol};
 
-/// A follower that reads nothing for this long is disconnected.
-const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum size of a follower's messages, which are ignored.
 const FOLLOWER_BYTES_MAX: usize = 64 * 1024;
-/// Maximum size of a log frame. Some SDKs take quadratic time to parse a frame.
-const FRAME_BYTES_MAX: usize = 4096;
 
 impl From<SessionError> for ApiError {
     fn from(error: SessionError) -> ApiError {
@@ -125,7 +118,7 @@ pub async fn delete(
     State(state): State<Arc<SessionState>>,
     Path(session_id): Path<String>,
 ) -> Result<StatusCode, ApiError> {
-    state.sessions.delete(&session_id, &state.sandbox.launcher).await?;
+    state.sessions.delete(&session_id).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -252,7 +245,9 @@ async fn logs_response(
         }
         choose_first_protocol(&mut upgrade);
         let permit = state.sockets.permit()?.with_waiter(state.waiters.add_request(&headers));
-        return Ok(accept(upgrade, permit, FOLLOWER_BYTES_MAX, |socket| send_log(socket, command)));
+        let flow_control = FlowControl::from_headers(&headers);
+        let send = move |socket| send_log(socket, command, flow_control);
+        return Ok(accept(upgrade, permit, FOLLOWER_BYTES_MAX, send));
     }
     let reply = open_reply(&command.log).await?;
     Ok(match LogFormat::from_headers(&headers) {
@@ -263,54 +258,4 @@ async fn logs_response(
         LogFormat::Marked => plain_text(reply.chunks(Part::Marked)).await,
         LogFormat::Plain => plain_text(reply.chunks(Part::Plain)).await,
     })
-}
-
-/// Streams the log from the start, and closes with code 1000 after the command's last output. Reads
-/// concurrently, so that pings are handled even under heavy output.
-async fn send_log(socket: WebSocket, command: Arc<Command>) {
-    let (mut sink, mut stream) = socket.split();
-    let read_loop = async { while let Some(Ok(_)) = stream.next().await {} };
-    let write_loop = async {
-        let (mut length, mut exit_code) = (command.log.watch_length(), command.watch_exit_code());
-        let mut offset = 0;
-        loop {
-            // Check for exit before reading the length, so that no final output is missed.
-            let has_ended = exit_code.borrow_and_update().is_some();
-            let end = *length.borrow_and_update();
-            while offset < end {
-                let Ok(chunk) = command.log.read_at(offset).await else { return close_code::ERROR };
-                offset += chunk.len() as u64;
-                let sending = send_frames(&mut sink, chunk.into());
-                if !matches!(tokio::time::timeout(FOLLOWER_TIMEOUT, sending).await, Ok(Ok(()))) {
-                    return close_code::POLICY;
-                }
-            }
-            if has_ended && *length.borrow() == offset {
-                return close_code::NORMAL;
-            }
-            tokio::select! {
-                _ = length.changed() => {}
-                changed = exit_code.changed(), if !has_ended => {
-                    if changed.is_err() {
-                        return close_code::AWAY;
-                    }
-                }
-            }
-        }
-    };
-    let code = tokio::select! {
-        code = write_loop => code,
-        () = read_loop => return,
-    };
-    if let Ok(socket) = stream.reunite(sink) {
-        close(socket, code, String::new()).await;
-    }
-}
-
-async fn send_frames(sink: &mut SplitSink<WebSocket, Message>, mut chunk: Bytes) -> Result<(), axum::Error> {
-    while !chunk.is_empty() {
-        let frame = chunk.split_to(safe_prefix_len(&chunk, FRAME_BYTES_MAX));
-        sink.feed(Message::Binary(frame)).await?;
-    }
-    sink.flush().await
 }

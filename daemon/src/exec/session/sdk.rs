@@ -1,9 +1,27 @@
-//! Selects the log format from the SDK version that the client reports.
+//! Selects the log format and the flow control for the SDK that the client reports.
 
 use axum::http::HeaderMap;
 
 const SPLIT_OUTPUT_HEADER: &str = "x-daytona-split-output";
 const VERSION_HEADER: &str = "x-daytona-sdk-version";
+const SOURCE_HEADER: &str = "x-daytona-source";
+
+/// How a log's WebSocket waits for a slow client.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FlowControl {
+    Tcp,
+    /// For the async Python SDK. Once its queue is full, it stops reading the socket, misses the response to its
+    /// heartbeat and closes the connection. It responds to a ping only when the application has read the messages
+    /// before it, so pings show how full the queue is.
+    Pings,
+}
+
+impl FlowControl {
+    pub fn from_headers(headers: &HeaderMap) -> FlowControl {
+        let is_async_python = headers.get(SOURCE_HEADER).is_some_and(|source| source == "sdk-python-async");
+        if is_async_python { FlowControl::Pings } else { FlowControl::Tcp }
+    }
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogFormat {

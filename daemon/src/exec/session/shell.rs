@@ -1,9 +1,11 @@
 //! Drives a session's shell: sends it one command at a time and copies each command's output to its log.
 
-use std::path::Path;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use rustix::process::Signal;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::unix::pipe;
 use tokio::sync::{mpsc, oneshot};
@@ -16,7 +18,9 @@ use crate::child::launch::Running;
 use crate::child::output::drain::DrainOnDrop;
 use crate::child::output::{CHUNK_BYTES, Stream};
 use crate::child::reaper::ExitWatch;
+use crate::child::shells::Family;
 use crate::limits::LimitWatch;
+use crate::utf8::incomplete_len;
 
 /// A status line is `serial code`, which is far shorter than this.
 const STATUS_LINE_BYTES_MAX: u64 = 256;
@@ -25,27 +29,16 @@ const STATUS_LINE_BYTES_MAX: u64 = 256;
 const IDLE_TIMEOUT: Duration = Duration::from_millis(250);
 const DRAIN_ROUNDS_MAX: usize = 8;
 
-/// How a shell handles syntax errors.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Dialect {
-    /// A syntax error in a sourced file only sets the exit status.
-    Lenient,
-    /// A syntax error in a sourced file exits the shell (dash, BusyBox), so the syntax is checked first.
-    Strict,
-}
-
-impl Dialect {
-    pub fn detect(shell: &Path) -> Dialect {
-        let is_lenient = shell.ends_with("bash") || shell.ends_with("zsh");
-        if is_lenient { Dialect::Lenient } else { Dialect::Strict }
-    }
-}
+/// Makes bash skip the rest of its command, through [`ABORT_TRAP`]. Without a trap, a process ignores this signal.
+pub const ABORT_SIGNAL: Signal = Signal::URG;
+/// `BASH_SOURCE` is empty between commands.
+const ABORT_TRAP: &str = "trap 'case ${BASH_SOURCE-} in ?*) return; esac' URG\n";
 
 /// Runs queued commands until the session is deleted (the queue closes or the task is aborted) or the shell
 /// exits. `variables` are too long for `execve`, so they are assigned in the shell.
 pub async fn drive(
     mut running: Running,
-    dialect: Dialect,
+    program: PathBuf,
     variables: Variables,
     mut queue: mpsc::Receiver<Arc<Command>>,
 ) {
@@ -54,11 +47,13 @@ pub async fn drive(
         statuses: BufReader::new(
             running.stdout.take().expect("started with its output piped").take(u64::MAX),
         ),
-        dialect,
+        program,
     };
-    for (name, value) in variables {
+    let assignments = variables.into_iter().map(|(name, value)| format!("{name}={}\n", quoted(&value)));
+    let trap = (Family::detect(&shell.program) == Family::Bash).then(|| ABORT_TRAP.to_owned());
+    for line in assignments.chain(trap) {
         // If the shell has exited, the loop below detects it.
-        let _ = shell.stdin.write_all(format!("{name}={}\n", quoted(&value)).as_bytes()).await;
+        let _ = shell.stdin.write_all(line.as_bytes()).await;
     }
     // A copier outlives its command if a child holds the pipe open. All copiers stop with the session.
     let mut copiers = JoinSet::new();
@@ -124,7 +119,7 @@ async fn finish(command: &Command, exit_code: i32, limits: LimitWatch) {
 struct Shell {
     stdin: pipe::Sender,
     statuses: BufReader<tokio::io::Take<pipe::Receiver>>,
-    dialect: Dialect,
+    program: PathBuf,
 }
 
 impl Shell {
@@ -147,7 +142,7 @@ impl Shell {
             });
             drained
         };
-        let line = shell_line(self.dialect, in_shell);
+        let line = shell_line(&self.program, in_shell);
         let exit_code = match self.stdin.write_all(line.as_bytes()).await {
             // A background subshell may keep the status pipe open after the shell exits.
             Ok(()) => tokio::select! {
@@ -199,20 +194,25 @@ async fn drain(mut drained: oneshot::Receiver<()>, log: &Log) {
     }
 }
 
-/// Builds the shell line that runs a command. `>|` overrides noclobber, and `\command echo` bypasses aliases
-/// and functions. Paths are quoted because the state directory is configurable.
-fn shell_line(dialect: Dialect, in_shell: &ShellCommand) -> String {
+/// Builds the shell line that runs a command. Earlier commands may have changed the shell's state, so the line does
+/// not depend on `PATH`, `IFS`, noclobber, or an alias or function named `echo`. The status starts with a newline,
+/// because a trap may have written a partial line.
+fn shell_line(shell: &Path, in_shell: &ShellCommand) -> String {
     let file = |name: &str| quoted(&in_shell.dir.join(name).to_string_lossy());
     let input = match in_shell.stdin {
         Stdin::Empty => "/dev/null".to_owned(),
         Stdin::Open { .. } => file("in"),
     };
     let (script, out, err) = (file("script"), file("out"), file("err"));
-    let body = match dialect {
-        Dialect::Lenient => format!(". {script}"),
-        Dialect::Strict => format!("if sh -n {script}; then . {script}; else (exit 2); fi"),
+    let (body, builtin) = match Family::detect(shell) {
+        Family::Bash | Family::Zsh => (format!(". {script}"), "builtin"),
+        // A syntax error in a sourced file exits dash and BusyBox, so the syntax is checked first.
+        Family::Posix | Family::Other => {
+            let shell = quoted(&shell.to_string_lossy());
+            (format!("if {shell} -n {script}; then . {script}; else (exit 2); fi"), "command")
+        }
     };
-    format!("{{ {body}; }} <{input} >|{out} 2>|{err}; \\command echo {} $?\n", in_shell.serial)
+    format!("{{ {body}; }} <{input} >|{out} 2>|{err}; \\{builtin} echo \"\n{} $?\"\n", in_shell.serial)
 }
 
 fn quoted(text: &str) -> String {
@@ -222,16 +222,39 @@ fn quoted(text: &str) -> String {
 /// Copies both pipes to the log until EOF. If both are ready, stdout goes first, because most programs write
 /// warnings afterwards. A child that leaves the session may outlive this task.
 async fn copy(stdout: pipe::Receiver, stderr: pipe::Receiver, log: Arc<Log>) {
-    let (mut stdout, mut stderr) = (DrainOnDrop::new(stdout), DrainOnDrop::new(stderr));
-    let mut buffers = [vec![0; CHUNK_BYTES], vec![0; CHUNK_BYTES]];
-    let [out, err] = &mut buffers;
-    while stdout.pipe().is_some() || stderr.pipe().is_some() {
-        let (has_out, has_err) = (stdout.pipe().is_some(), stderr.pipe().is_some());
+    let (mut stdout, mut stderr) = (TextPipe::new(stdout), TextPipe::new(stderr));
+    while stdout.is_open() || stderr.is_open() {
         tokio::select! {
             biased;
-            read = stdout.read(out), if has_out => log.append(Source::Stdout, &out[..read]).await,
-            read = stderr.read(err), if has_err => log.append(Source::Stderr, &err[..read]).await,
+            text = stdout.read(), if stdout.is_open() => log.append(Source::Stdout, text).await,
+            text = stderr.read(), if stderr.is_open() => log.append(Source::Stderr, text).await,
         }
+    }
+}
+
+/// Holds back an incomplete UTF-8 character, so that neither the other stream nor the end of a frame splits it.
+struct TextPipe {
+    pipe: DrainOnDrop,
+    buffer: Vec<u8>,
+    held: Range<usize>,
+}
+
+impl TextPipe {
+    fn new(pipe: pipe::Receiver) -> TextPipe {
+        TextPipe { pipe: DrainOnDrop::new(pipe), buffer: vec![0; CHUNK_BYTES], held: 0..0 }
+    }
+
+    fn is_open(&self) -> bool {
+        self.pipe.pipe().is_some()
+    }
+
+    /// Cancel-safe.
+    async fn read(&mut self) -> &[u8] {
+        self.buffer.copy_within(self.held.clone(), 0);
+        self.held = 0..self.held.len();
+        let end = self.held.end + self.pipe.read(&mut self.buffer[self.held.end..]).await;
+        self.held = end - if self.is_open() { incomplete_len(&self.buffer[..end]) } else { 0 }..end;
+        &self.buffer[..self.held.start]
     }
 }
 
@@ -244,9 +267,9 @@ mod tests {
         let in_shell = ShellCommand { serial: 7, dir: "/run/it's".into(), stdin: Stdin::Empty };
 
         assert_eq!(
-            shell_line(Dialect::detect(Path::new("/usr/bin/bash")), &in_shell),
-            "{ . '/run/it'\\''s/script'; } </dev/null >|'/run/it'\\''s/out' 2>|'/run/it'\\''s/err'; \\command echo 7 $?\n"
+            shell_line(Path::new("/usr/bin/bash"), &in_shell),
+            "{ . '/run/it'\\''s/script'; } </dev/null >|'/run/it'\\''s/out' 2>|'/run/it'\\''s/err'; \\builtin echo \"\n7 $?\"\n"
         );
-        assert!(shell_line(Dialect::detect(Path::new("/bin/sh")), &in_shell).contains("sh -n"));
+        assert!(shell_line(Path::new("/bin/sh"), &in_shell).contains("'/bin/sh' -n"));
     }
 }
