@@ -139,6 +139,7 @@ const ON_GVISOR: &[&[TestCase]] = &[
     organizations::revocation::TESTS,
     protocols::TESTS,
     regions::TESTS,
+    sdk::FILES,
     sdk::RECENT_FEATURES,
     services::EMBEDDED_TESTS,
     services::TESTS,

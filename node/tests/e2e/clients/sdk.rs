@@ -57,6 +57,14 @@ pub const RECENT_FEATURES: &[TestCase] = &[("recent_features_of_the_python_sdks_
     run_cross_region(world, [newest]);
 })];
 
+pub const FILES: &[TestCase] = &[
+    ("files_are_read_like_cat_and_searched_to_the_end", |world| run_files(world, "reads.py", "test")),
+    ("files_are_writable_in_nested_and_home_mounts", |world| run_files(world, "mounts.py", "test")),
+    ("files_have_the_same_status_as_in_git", |world| run_files(world, "git_calls.py", "worktree")),
+    ("files_in_private_git_lfs_have_their_contents", |world| run_files(world, "git_calls.py", "lfs")),
+    ("files_over_scp_and_sftp_match_openssh", |world| run_files(world, "openssh.py", "test")),
+];
+
 /// Atoll's own packages in `sdk/`, used together with the public SDKs.
 pub const ATOLL_PACKAGES: &[TestCase] = &[
     ("atoll_python_package_accepts_daytona_sandboxes", |world| {
@@ -86,6 +94,17 @@ pub const DASHBOARD_EXTENDED: &[TestCase] = &[
     ("dashboard_allows_a_denied_host", |world| run_dashboard_script(world, "dashboard/egress.mjs")),
     ("dashboard_pages_are_accessible", |world| run_dashboard_script(world, "dashboard/accessibility.mjs")),
 ];
+
+/// Runs the tests of a script in `sdk/files` whose names contain `filter`.
+fn run_files(world: &World, script: &str, filter: &str) {
+    let (pythons, ready) = (fixture("ATOLL_SECOND_PYTHONS"), &world.cluster.ready);
+    // Git LFS starts hundreds of processes, which takes minutes on a busy machine.
+    let mut command = Command::new("timeout");
+    command.args(["900", pythons.split_whitespace().next().expect("an interpreter")]);
+    command.arg(Path::new(SCRIPTS).join("files").join(script));
+    command.args([&ready.api_key, &world.cluster.node(EU[0]).http, &ready.default_snapshot]);
+    run_script(command.args(["-k", filter])).unwrap_or_else(|error| panic!("{error}"));
+}
 
 fn python(world: &World) {
     for python in current_pythons(world) {
