@@ -155,7 +155,7 @@ prepare_docker() { with_docker; prepare_sdks; }
 # Docker Engine is in the host's network namespace.
 run_docker() { rust_tests docker --host-network; }
 
-prepare_gvisor() { with_gvisor; with_snapshot; with_registry_tools; }
+prepare_gvisor() { with_gvisor; with_snapshot; with_registry_tools; with_pinned_sdks; }
 run_gvisor() { rust_tests gvisor; }
 
 prepare_gvisor_parity() { prepare_default; prepare_e2b; }

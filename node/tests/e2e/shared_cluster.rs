@@ -43,7 +43,7 @@ pub fn groups() -> Vec<Group> {
         exclusive: exclusive.concat(),
     };
     // The suite `gvisor_parity` runs the other tests on gVisor.
-    let on_gvisor = [commands::GVISOR_TESTS, ordinary_tasks::GVISOR_TESTS].concat();
+    let on_gvisor = [commands::GVISOR_TESTS, sdk::SLOW_COMMANDS, ordinary_tasks::GVISOR_TESTS].concat();
     vec![
         Group {
             suite: Suite::Default,
@@ -139,6 +139,7 @@ const ON_GVISOR: &[&[TestCase]] = &[
     organizations::revocation::TESTS,
     protocols::TESTS,
     regions::TESTS,
+    sdk::COMMANDS,
     sdk::FILES,
     sdk::RECENT_FEATURES,
     services::EMBEDDED_TESTS,

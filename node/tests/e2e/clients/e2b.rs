@@ -34,7 +34,11 @@ pub const DESKTOP_TESTS: &[TestCase] = &[("e2b_desktop_sdk", desktop)];
 
 /// These run on gVisor.
 pub const FEATURE_TESTS: &[TestCase] = &[
-    // Only this one needs more than the default snapshot.
+    // Only these three need more than the default snapshot.
+    ("e2b_sdk_commands", |world| run_methods(world, "ATOLL_E2B_PYTHON", "commands.py", "commands")),
+    ("e2b_javascript_sdk_commands", |world| {
+        run_methods(world, "ATOLL_E2B_NODE", "commands.mjs", "js-commands")
+    }),
     ("e2b_sdk_pandas", |world| run_methods(world, "ATOLL_E2B_PYTHON", "features.py", "pandas")),
     ("e2b_sdk_builds", |world| run_feature(world, "builds")),
     ("e2b_sdk_logs", |world| run_feature(world, "logs")),

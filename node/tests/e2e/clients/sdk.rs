@@ -65,6 +65,20 @@ pub const FILES: &[TestCase] = &[
     ("files_over_scp_and_sftp_match_openssh", |world| run_files(world, "openssh.py", "test")),
 ];
 
+pub const COMMANDS: &[TestCase] = &[("sessions_survive_shell_changes_and_stop_whole_commands", |world| {
+    run_commands(world, "shell_changes,stop_nested_command,followers");
+})];
+
+pub const SLOW_COMMANDS: &[TestCase] = &[
+    ("stopped_commands_leave_no_process", |world| run_commands(world, "stop_each_command")),
+    ("many_commands_and_sessions_work", |world| run_commands(world, "many_commands_and_sessions")),
+    ("concurrent_commands_can_be_cancelled", |world| run_commands(world, "concurrent_commands")),
+    ("stalled_follower_receives_the_whole_log", |world| run_commands(world, "stalled_follower")),
+    ("commands_and_sessions_work_from_the_npm_sdk", |world| {
+        run_cross_region(world, [npm_script(world, "commands.mjs")]);
+    }),
+];
+
 /// Atoll's own packages in `sdk/`, used together with the public SDKs.
 pub const ATOLL_PACKAGES: &[TestCase] = &[
     ("atoll_python_package_accepts_daytona_sandboxes", |world| {
@@ -104,6 +118,13 @@ fn run_files(world: &World, script: &str, filter: &str) {
     command.arg(Path::new(SCRIPTS).join("files").join(script));
     command.args([&ready.api_key, &world.cluster.node(EU[0]).http, &ready.default_snapshot]);
     run_script(command.args(["-k", filter])).unwrap_or_else(|error| panic!("{error}"));
+}
+
+fn run_commands(world: &World, cases: &str) {
+    let pythons = fixture("ATOLL_SECOND_PYTHONS");
+    let mut newest = with_timeout(pythons.split_whitespace().next().expect("an interpreter"));
+    newest.arg(Path::new(SCRIPTS).join("commands.py")).arg(cases);
+    run_cross_region(world, [newest]);
 }
 
 fn python(world: &World) {
