@@ -144,7 +144,7 @@ impl Program {
 
     fn expand(&self, raw: &str) -> Result<String, String> {
         let lookup = |name: &str| self.global_args.get(name).cloned();
-        self.budget.spend(Words::new(self.escape, Quotes::Process).expand(raw, &lookup)?)
+        Words::new(self.escape, Quotes::Process).expand_within(&self.budget, raw, &lookup)
     }
 
     fn declare(

@@ -5,7 +5,7 @@ use super::word_expansion::WORD_BYTES_MAX;
 
 /// Matching takes time proportional to the product of both lengths, so untrusted input needs a bound.
 const VALUE_CHARS_MAX: usize = 4096;
-const PATTERN_CHARS_MAX: usize = 128;
+pub const PATTERN_CHARS_MAX: usize = 128;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum End {

@@ -332,8 +332,8 @@ impl Scope<'_> {
     }
 
     fn expand(&self, raw: &str) -> Result<String, String> {
-        let word = Words::new(self.program.escape, Quotes::Process).expand(raw, &|name| self.lookup(name))?;
-        self.budget.spend(word)
+        Words::new(self.program.escape, Quotes::Process)
+            .expand_within(&self.budget, raw, &|name| self.lookup(name))
     }
 
     fn expand_all(&self, raw: &[String]) -> Result<Vec<String>, String> {
@@ -441,7 +441,7 @@ impl Scope<'_> {
         let contents = Words::new('\\', Quotes::Keep);
         let inline = |doc: &HereDoc| {
             let body = match doc.expand {
-                true => contents.expand(&doc.body, &|name| self.lookup(name))?,
+                true => contents.expand_within(&self.budget, &doc.body, &|name| self.lookup(name))?,
                 false => doc.body.clone(),
             };
             Ok((doc.name.clone(), body))

@@ -6,7 +6,7 @@ use super::BuildError;
 use super::pattern::{Ignore, Pattern, has_wildcard};
 use super::plan::CopyStep;
 use super::preselected;
-use super::tree::{Kind, Node, Tree, join, sha256_of};
+use super::tree::{ENTRIES_MAX, Kind, Node, Tree, join, sha256_of};
 use crate::overlay::ancestors;
 
 /// The sources of a COPY, found before anything is written.
@@ -48,7 +48,7 @@ pub fn select<'a>(step: &CopyStep, tree: &'a Tree, line: usize) -> Result<Select
     }
     let at_line = |reason| BuildError::at(line, reason);
     let exclude = Ignore::from_rules(step.exclude.iter().map(String::as_str)).map_err(at_line)?;
-    let mut found = Vec::new();
+    let (mut found, mut entries) = (Vec::new(), 0);
     for source in &step.sources {
         // With --parents, the source is the directory before `/./`, and the remainder filters its contents.
         let (path, filter) = match step.parents {
@@ -60,6 +60,12 @@ pub fn select<'a>(step: &CopyStep, tree: &'a Tree, line: usize) -> Result<Select
         for path in expand_wildcards(path, tree, line)? {
             let Some(mut matched) = SourceMatch::new(tree, &tree.resolve(&path)?) else { continue };
             matched.name = file_name(&path);
+            entries += 1 + matched.contents.len();
+            if entries > ENTRIES_MAX {
+                return Err(at_line(format!(
+                    "the sources have more than {ENTRIES_MAX} files; use several instructions"
+                )));
+            }
             if !filter.is_empty() || !step.exclude.is_empty() {
                 matched.retain(|path| {
                     (filter.is_empty() || include.is_ignored(path)) && !exclude.is_ignored(path)

@@ -2,21 +2,21 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::parameter_expansion::{End, Extent, replace, strip};
+use super::parameter_expansion::{End, Extent, PATTERN_CHARS_MAX, replace, strip};
 
 /// Bounds hostile input: with lines like `ENV a=$b$b`, a word doubles each time.
 pub const WORD_BYTES_MAX: usize = 1 << 20;
 const NESTING_MAX: usize = 32;
 const TOTAL_BYTES_MAX: usize = 16 << 20;
 
-/// Limits the total size of expanded words, because one line can repeat a large variable many times.
+/// Limits the work of all expansions together, because one line can repeat a large variable many times.
 #[derive(Debug, Default)]
 pub struct Budget(AtomicUsize);
 
 impl Budget {
-    pub fn spend(&self, word: String) -> Result<String, String> {
-        match self.0.fetch_add(word.len(), Ordering::Relaxed) + word.len() <= TOTAL_BYTES_MAX {
-            true => Ok(word),
+    fn spend(&self, bytes: usize) -> Result<(), String> {
+        match self.0.fetch_add(bytes, Ordering::Relaxed) + bytes <= TOTAL_BYTES_MAX {
+            true => Ok(()),
             false => Err(format!("variables expand to more than {TOTAL_BYTES_MAX} bytes in total")),
         }
     }
@@ -45,8 +45,12 @@ impl Words {
 
     /// Replaces the variables in `text` with their values from `lookup`. Unset ones become empty.
     pub fn expand(&self, text: &str, lookup: Lookup<'_>) -> Result<String, String> {
-        let mut scan = Scanner { words: *self, rest: text, lookup, depth: 0 };
-        scan.expand_until(None, Escapes::Remove)
+        self.expand_within(&Budget::default(), text, lookup)
+    }
+
+    /// Like [`Words::expand`], with a budget that several words share.
+    pub fn expand_within(&self, budget: &Budget, text: &str, lookup: Lookup<'_>) -> Result<String, String> {
+        Scanner { words: *self, rest: text, lookup, budget, depth: 0 }.expand_until(None, Escapes::Remove)
     }
 }
 
@@ -102,6 +106,7 @@ struct Scanner<'a> {
     words: Words,
     rest: &'a str,
     lookup: Lookup<'a>,
+    budget: &'a Budget,
     depth: usize,
 }
 
@@ -171,14 +176,14 @@ impl Scanner<'_> {
     fn dollar(&mut self) -> Result<String, String> {
         if self.peek() != Some('{') {
             let name = self.name();
-            return Ok(if name.is_empty() { "$".into() } else { (self.lookup)(&name).unwrap_or_default() });
+            return Ok(if name.is_empty() { "$".into() } else { self.value(&name)?.unwrap_or_default() });
         }
         self.next();
         let name = self.name();
         if name.is_empty() {
             return Err("a name is missing in ${…}".into());
         }
-        let value = (self.lookup)(&name);
+        let value = self.value(&name)?;
         let (colon, operator) = match self.next() {
             Some('}') => return Ok(value.unwrap_or_default()),
             Some(':') => (true, self.next()),
@@ -220,12 +225,19 @@ impl Scanner<'_> {
             }
             false => Extent::Shortest,
         };
-        let mut until = |stop| self.expand_until(Some(stop), Escapes::Keep);
-        match operator {
-            '#' => strip(value, &until('}')?, End::Start, extent),
-            '%' => strip(value, &until('}')?, End::Tail, extent),
-            _ => replace(value, &until('/')?, &until('}')?, extent),
-        }
+        let pattern = self.expand_until(Some(if operator == '/' { '/' } else { '}' }), Escapes::Keep)?;
+        self.budget.spend(value.len() * pattern.len().min(PATTERN_CHARS_MAX))?;
+        let result = match operator {
+            '#' => strip(value, &pattern, End::Start, extent),
+            '%' => strip(value, &pattern, End::Tail, extent),
+            _ => replace(value, &pattern, &self.expand_until(Some('}'), Escapes::Keep)?, extent),
+        }?;
+        self.budget.spend(result.len()).map(|()| result)
+    }
+
+    fn value(&self, name: &str) -> Result<Option<String>, String> {
+        let value = (self.lookup)(name);
+        self.budget.spend(value.as_ref().map_or(0, String::len)).map(|()| value)
     }
 
     fn name(&mut self) -> String {
@@ -287,6 +299,16 @@ mod tests {
             ("${A/x}", "a / is missing"),
         ] {
             assert_eq!(expand(text), Err(reason.to_owned()), "{text}");
+        }
+    }
+
+    #[test]
+    fn repeating_a_variable_exhausts_the_budget_even_without_output() {
+        let repeat = |text: &str| text.repeat(60_000);
+        let pattern = format!("${{A##{}}}", "*".repeat(100));
+        for text in [format!("\"{}\"", repeat("$A")), repeat("${A:+}"), pattern.repeat(100)] {
+            let expanded = Words::new('\\', Quotes::Process).expand(&text, &|_| Some("a".repeat(4000)));
+            assert!(expanded.unwrap_err().contains("in total"), "{}", &text[..20]);
         }
     }
 
