@@ -1,6 +1,6 @@
 //! Finds the files that a COPY or a mount reads.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::BuildError;
 use super::pattern::{Ignore, Pattern, has_wildcard};
@@ -111,11 +111,12 @@ impl<'a> Selection<'a> {
         Selection { tree, found: SourceMatch::new(tree, path).into_iter().collect() }
     }
 
-    /// Hashes the names, types, owners, modes and contents of the selected files, but not their timestamps.
+    /// Hashes the names, types, owners, modes, hard links and contents of the selected files, but not their timestamps.
     pub fn digest(&self, mut update: impl FnMut(&[u8])) -> Result<(), BuildError> {
         for found in &self.found {
             update(b"source");
             update(&found.name);
+            let mut first_paths = BTreeMap::new();
             for &(relative, node) in [(&b""[..], found.node)].iter().chain(&found.contents) {
                 update(&(relative.len() as u64).to_le_bytes());
                 update(relative);
@@ -123,6 +124,7 @@ impl<'a> Selection<'a> {
                 match &node.kind {
                     Kind::File(content) => {
                         update(b"file");
+                        update(first_paths.entry(content.file_id()).or_insert(relative));
                         let sha256 = match content.sha256 {
                             Some(sha256) => sha256,
                             None => self
