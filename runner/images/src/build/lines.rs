@@ -127,10 +127,11 @@ fn read_here_docs<'a>(
     }
     // The `<<` in a JSON array is always between quotes.
     let mut words = split(arguments, '\\').unwrap_or_default().into_iter().peekable();
-    let mut here_docs = Vec::new();
+    let (mut here_docs, mut is_arithmetic) = (Vec::new(), false);
     while let Some(mut word) = words.next() {
+        is_arithmetic = (is_arithmetic || word.contains("((")) && !word.contains("))");
         // A space may precede the delimiter, but `$((1 << n))` is a shift.
-        if word.ends_with("<<") || word.ends_with("<<-") {
+        if !is_arithmetic && (word.ends_with("<<") || word.ends_with("<<-")) {
             let is_delimiter =
                 |next: &String| !next.starts_with(|c: char| c.is_ascii_digit()) && !next.contains([')', '$']);
             word.extend(words.next_if(is_delimiter));
@@ -175,6 +176,11 @@ mod tests {
     fn text(input: &str) -> String {
         let numbered = |line: &Line| format!("{} {}", line.number, line.text);
         join(input).unwrap().lines.iter().map(numbered).collect::<Vec<_>>().join("|")
+    }
+
+    #[test]
+    fn a_shift_opens_no_here_document() {
+        assert_eq!(text("RUN echo $(( 1 << n ))\nRUN n"), "1 RUN echo $(( 1 << n ))|2 RUN n");
     }
 
     #[test]
