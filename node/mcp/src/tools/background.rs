@@ -48,7 +48,9 @@ fn session_path(arguments: &Arguments) -> Result<String, ToolError> {
 
 async fn start(cluster: &Cluster, arguments: &Arguments) -> ToolResult {
     let (sandbox, name) = (arguments.text("id")?, arguments.text("name")?);
-    let command = json!({ "command": arguments.text("command")?, "runAsync": true });
+    // Deleting a session spares the processes of finished commands, so the command must outlast those that it starts.
+    let script = format!("{}\n\natoll_status=$?; wait; (exit $atoll_status)", arguments.text("command")?);
+    let command = json!({ "command": script, "runAsync": true });
     cluster
         .toolbox(sandbox, Method::POST, "/process/session", Payload::Json(json!({ "sessionId": name })))
         .await?;
