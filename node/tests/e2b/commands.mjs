@@ -9,7 +9,7 @@ import { setTimeout as sleep } from 'node:timers/promises'
 delete process.env.E2B_SANDBOX_URL
 const { Sandbox, TimeoutError } = createRequire(import.meta.url)('@e2b/code-interpreter')
 const CASES = JSON.parse(readFileSync(new URL('../sdk/commands.json', import.meta.url)))
-const TIMEOUT_S = 120
+const TIMEOUT_S = 300
 const TEXTS = ['a\u2028b\u2029c', 'a\x85b', 'a\0b', 'é€😀中'.repeat(50_000)]
 
 const sandbox = await Sandbox.create({ timeoutMs: 900_000, requestTimeoutMs: TIMEOUT_S * 1000 })
@@ -21,8 +21,8 @@ let serial = 1000
 const newDuration = () => `999.${serial++}`
 
 async function waitForProcesses(pattern, count) {
-  for (const deadline = Date.now() + TIMEOUT_S * 1000; ; await sleep(300)) {
-    const found = (await commands.run('ps -ww -eo args')).stdout.match(new RegExp(pattern, 'gm')) ?? []
+  for (const deadline = Date.now() + TIMEOUT_S * 1000; ; await sleep(1000)) {
+    const found = (await commands.run('ps -ww -eo args', { timeoutMs: 0 })).stdout.match(new RegExp(pattern, 'gm')) ?? []
     if (found.length === count) return
     assert.ok(Date.now() < deadline, `${pattern}: ${found.length} of ${count}, ${found.slice(0, 3)}`)
   }

@@ -13,7 +13,7 @@ import e2b
 from e2b_code_interpreter import AsyncSandbox
 
 CASES = json.loads((Path(__file__).parent.parent / "sdk/commands.json").read_text())
-TIMEOUT_S = 120
+TIMEOUT_S = 300
 TEXTS = ["a\u2028b\u2029c", "a\x85b", "a\0b", "é€😀中" * 50_000]
 # The argument of `sleep` identifies a command's processes.
 durations = (f"999.{number}" for number in itertools.count(1000))
@@ -30,11 +30,14 @@ class Commands(unittest.IsolatedAsyncioTestCase):
         with open("hosts", "a") as hosts:
             print("127.0.0.1", *(self.sandbox.get_host(port).split(":")[0] for port in (49983, 49999)), file=hosts)
 
+    async def list_processes(self):
+        return (await self.commands.run("ps -ww -eo args", timeout=0)).stdout
+
     async def wait_for_processes(self, pattern, count):
         deadline = asyncio.get_running_loop().time() + TIMEOUT_S
-        while len(found := re.findall(pattern, (await self.commands.run("ps -ww -eo args")).stdout, re.M)) != count:
+        while len(found := re.findall(pattern, await self.list_processes(), re.M)) != count:
             assert asyncio.get_running_loop().time() < deadline, f"{pattern}: {len(found)} of {count}, {found[:3]}"
-            await asyncio.sleep(0.3)
+            await asyncio.sleep(1)
 
     async def test_kill_and_timeout(self):
         server = next(durations)

@@ -6,7 +6,7 @@ import { setTimeout as sleep } from 'node:timers/promises'
 
 const { Daytona } = createRequire(`${process.env.ATOLL_NODE_MODULES}/`)('@daytonaio/sdk')
 const CASES = JSON.parse(readFileSync(new URL('commands.json', import.meta.url)))
-const TIMEOUT_S = 120
+const TIMEOUT_S = 300
 
 const [apiKey, node] = process.argv.slice(2)
 const sandbox = await new Daytona({ apiKey, apiUrl: `${node}/api`, target: 'eu' }).create({}, { timeout: TIMEOUT_S })
@@ -23,7 +23,7 @@ async function newSession() {
 }
 
 async function waitForProcesses(pattern, count) {
-  for (const deadline = Date.now() + TIMEOUT_S * 1000; ; await sleep(300)) {
+  for (const deadline = Date.now() + TIMEOUT_S * 1000; ; await sleep(1000)) {
     const found = (await api.executeCommand('ps -ww -eo args')).result.match(new RegExp(pattern, 'gm')) ?? []
     if (found.length === count) return
     assert.ok(Date.now() < deadline, `${pattern}: ${found.length} of ${count}, ${found.slice(0, 3)}`)

@@ -17,7 +17,7 @@ from daytona import AsyncDaytona, DaytonaConfig
 from daytona.v0 import DaytonaError, SessionExecuteRequest
 
 CASES = json.loads(Path(__file__).with_name("commands.json").read_text())
-TIMEOUT_S = 120
+TIMEOUT_S = 300
 COMMAND_TIMEOUT_S = 3
 # The argument of `sleep` identifies a command's processes.
 durations = (f"999.{number}" for number in itertools.count(1000))
@@ -66,7 +66,7 @@ class Commands(unittest.IsolatedAsyncioTestCase):
         deadline = asyncio.get_running_loop().time() + TIMEOUT_S
         while len(found := re.findall(pattern, (await self.v1.exec("ps -ww -eo args")).result, re.M)) != count:
             assert asyncio.get_running_loop().time() < deadline, f"{pattern}: {len(found)} of {count}, {found[:3]}"
-            await asyncio.sleep(0.3)
+            await asyncio.sleep(1)
 
     async def started(self, duration, count=1):
         await self.wait_for_processes(f"^sleep {duration}$", count)

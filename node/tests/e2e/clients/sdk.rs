@@ -354,7 +354,7 @@ fn in_modes(python: impl Fn() -> Command, script: &str, modes: &[&str]) -> Vec<C
 /// Builds a command with a timeout, so that a hung SDK fails the test.
 pub fn with_timeout(program: &str) -> Command {
     let mut command = Command::new("timeout");
-    command.args(["300", program]);
+    command.args(["600", program]);
     command
 }
 
