@@ -14,7 +14,7 @@ CONTEXT = ssl.create_default_context()
 CONTEXT.load_verify_locations(cadata=CA)
 
 
-def get(connection: http.client.HTTPSConnection, size: int) -> None:
+def get(connection: http.client.HTTPConnection, size: int) -> None:
     # The last of the HTTP rules matches this path.
     connection.request("GET", f"/19/{size}")
     response = connection.getresponse()
@@ -32,12 +32,13 @@ def median_ms(operation: Callable[[], object], count: int) -> float:
     return 1000 * statistics.median(timeit.repeat(operation, number=1, repeat=count))
 
 
-reused = connect()
+reused, plain = connect(), http.client.HTTPConnection(HOST, timeout=60)
 # The counts stay below the rate limits of the resolver and the log.
 results = {
     "DNS lookup": median_ms(lambda: socket.gethostbyname(HOST), 20),
     "New HTTPS connection": median_ms(lambda: connect().close(), 15),
     "1 KiB request": median_ms(lambda: get(reused, 1024), 200),
     "16 MiB download": median_ms(lambda: get(reused, 16 << 20), 3),
+    "The same without TLS": median_ms(lambda: get(plain, 16 << 20), 3),
 }
 print(json.dumps(results))

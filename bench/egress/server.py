@@ -1,4 +1,4 @@
-"""Resolves every name to this host, and serves `/PREFIX/N` over HTTPS with N bytes."""
+"""Resolves every name to this host, and serves `/PREFIX/N` over HTTP and HTTPS with N bytes."""
 
 import http.server
 import socket
@@ -22,7 +22,8 @@ context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
 context.load_cert_chain("host.pem", "host.key")
 server = http.server.ThreadingHTTPServer(("", 443), Handler)
 server.socket = context.wrap_socket(server.socket, server_side=True, do_handshake_on_connect=False)
-threading.Thread(target=server.serve_forever, daemon=True).start()
+for listener in server, http.server.ThreadingHTTPServer(("", 80), Handler):
+    threading.Thread(target=listener.serve_forever, daemon=True).start()
 
 dns = socket.socket(type=socket.SOCK_DGRAM)
 dns.bind(("", 53))
