@@ -642,7 +642,7 @@ impl ClusterState {
     }
 }
 
-/// Returns the cached builds that must make room for a new snapshot. Unfinished builds stay, because sandboxes are
+/// Returns the cached builds that must be evicted for a new snapshot. Unfinished builds stay, because sandboxes are
 /// waiting for them.
 fn evictions(
     own: &OwnSnapshots,

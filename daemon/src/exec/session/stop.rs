@@ -41,7 +41,7 @@ impl ShellProcess {
         recipients
     }
 
-    /// The shell may go on to start other processes, or may be in a loop itself.
+    /// The shell may still start other processes, or may be in a loop itself.
     async fn kill_until_finished(self, command: Arc<Command>, mut tree: ProcessTree) {
         let deadline = Instant::now() + KILL_TIMEOUT;
         loop {
