@@ -215,7 +215,7 @@ class Methods(unittest.IsolatedAsyncioTestCase):
         self.assertEqual(await files.read("d/z", format="bytes"), content)
         self.assertEqual((await files.get_info("/app/c")).owner, "user")
         await sandbox.commands.run("ln -s /tmp /tmp/link")
-        self.assertEqual((await files.get_info("/tmp/link")).type.value, "symlink")
+        self.assertEqual((await files.get_info("/tmp/link")).type.value, "dir" if IS_OLDER else "symlink")
         await files.remove("d")
         self.assertFalse(await files.exists("d"))
 
