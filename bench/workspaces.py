@@ -116,9 +116,8 @@ def main() -> None:
     parser.add_argument("binary")
     parser.add_argument("--count", type=int, default=40, help="the number of workspaces; each takes 1 GiB of disk")
     arguments = parser.parse_args()
-    variables = {"ATOLL_CAPACITY_MEMORY_GIB": str(SLOTS_PER_NODE), "ATOLL_CAPACITY_DISK_GIB": str(arguments.count)}
-    options = f"--nodes={NODES}", "--regions=eu", "--runtime=gvisor"
-    with start_cluster(arguments.binary, *options, variables=variables) as cluster:
+    options = f"--nodes={NODES}", "--regions=eu", "--runtime=gvisor", f"--sandboxes-max={SLOTS_PER_NODE}"
+    with start_cluster(arguments.binary, *options) as cluster:
         for row in measure(cluster, arguments.count):
             print("|", " | ".join(row), "|", flush=True)
 
