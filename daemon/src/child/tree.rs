@@ -13,7 +13,7 @@ use super::reaper::Reaper;
 use crate::sys::process_table::{is_alive, parent_of, pids, session_of};
 
 /// A process may fork between a scan and its signal, so a kill scans again.
-const KILL_ROUNDS_MAX: usize = 4;
+const KILL_ROUNDS_MAX: usize = 8;
 /// Bounds the search for an ancestor, because parents can form a cycle if a pid is reused during the search.
 const ANCESTORS_MAX: usize = 256;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -98,23 +98,26 @@ impl ProcessTree {
         members
     }
 
-    /// Kills the processes, and returns them.
+    /// Kills the processes, and returns them. It first stops all of them, because a new session can be found only while
+    /// its parent is alive.
     pub fn kill(&mut self) -> Vec<Pid> {
-        let mut killed = HashSet::new();
+        let mut stopped = HashSet::new();
         for _ in 0..KILL_ROUNDS_MAX {
-            let found: Vec<Pid> = self.members().into_iter().filter(|pid| killed.insert(*pid)).collect();
-            // A process cannot escape its group's signal by forking.
-            for leader in self.sessions.iter().filter(|leader| !self.is_shell(**leader)) {
-                let _ = kill_process_group(*leader, Signal::KILL);
-            }
+            let found: Vec<Pid> = self.members().into_iter().filter(|pid| stopped.insert(*pid)).collect();
             if found.is_empty() {
                 break;
             }
-            signal_each(&found, Signal::KILL);
+            signal_each(&found, Signal::STOP);
             // Any of them may have created a session since the scan.
             self.sessions.extend(found);
         }
-        killed.into_iter().collect()
+        // A process cannot escape its group's signal by forking.
+        for leader in self.sessions.iter().filter(|leader| !self.is_shell(**leader)) {
+            let _ = kill_process_group(*leader, Signal::KILL);
+        }
+        let stopped = Vec::from_iter(stopped);
+        signal_each(&stopped, Signal::KILL);
+        stopped
     }
 
     /// Waits until no process remains.
