@@ -24,7 +24,7 @@ use crate::ticker::ticker;
 /// Also the least delay before a failed attempt is repeated.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(1200);
-/// The delay after a failed replication, as a multiple of its duration.
+/// The delay after a replication has failed repeatedly, as a multiple of its duration.
 const RETRY_FACTOR: u32 = 10;
 
 /// What this process remembers of a sandbox's pauses.
@@ -77,7 +77,7 @@ impl Owner {
             });
             for (sandbox_id, record) in due {
                 busy.insert(sandbox_id);
-                let earlier = attempts.remove(&sandbox_id).and_then(|attempts| attempts.image);
+                let earlier = attempts.remove(&sandbox_id).unwrap_or_default();
                 in_flight.push(async move {
                     (sandbox_id, self.report_suspension(sandbox_id, record, earlier).await)
                 });
@@ -89,7 +89,7 @@ impl Owner {
         &self,
         sandbox_id: SandboxId,
         record: SandboxRecord,
-        mut image: Option<ImageRef>,
+        Attempts { mut image, not_before }: Attempts,
     ) -> Attempts {
         let SandboxRecord { placement, desired_version, .. } = record;
         let (began, mut memory) = (Instant::now(), None);
@@ -115,7 +115,9 @@ impl Owner {
         if let Err(error) = self.region.propose(report).await {
             debug!(%sandbox_id, %error, "cannot report a suspension; will retry");
         }
-        let delay = RESYNC_INTERVAL.max(began.elapsed() * RETRY_FACTOR);
+        // After the first failure, a client is probably repeating its request.
+        let is_retry = not_before.is_some_and(|(version, _)| version == desired_version);
+        let delay = RESYNC_INTERVAL.max(began.elapsed() * if is_retry { RETRY_FACTOR } else { 0 });
         Attempts { image, not_before: Some((desired_version, Instant::now() + delay)) }
     }
 
