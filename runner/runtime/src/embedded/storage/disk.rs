@@ -13,6 +13,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt, PermissionsExt
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use rustix::fs::{SeekFrom, StatVfsMountFlags, seek, statvfs, syncfs};
 use rustix::io::Errno;
@@ -37,6 +38,8 @@ const JOURNAL_SIZE: &str = "size=16";
 const MOUNT_OPTIONS: [(&str, Option<&str>); 2] = [("commit", Some("30")), ("dioread_lock", None)];
 /// Maximum attempts to get a free loop device, as others may take it first.
 const LOOP_TRIES: u32 = 32;
+const DETACH_TIMEOUT: Duration = Duration::from_secs(5);
+const DETACH_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Debug)]
 pub(crate) struct Disks {
@@ -111,7 +114,7 @@ impl Disks {
         }
         let superblock = Superblock::read(&image)?;
         if !superblock.is_clean() {
-            if is_attached(&image)? {
+            if stays_attached(&image)? {
                 return Err(io::Error::other(format!(
                     "{} is in use, but its mount is hidden; reboot the host",
                     image.display()
@@ -290,6 +293,18 @@ pub(crate) fn has_failed(dir: &Path) -> bool {
         fs::read_to_string(Path::new("/sys/fs/ext4").join(name).join("errors_count")).ok()
     };
     errors().is_some_and(|count| count.trim() != "0")
+}
+
+/// A failed disk is unmounted lazily, and its loop device remains until the last user has closed it.
+fn stays_attached(image: &Path) -> io::Result<bool> {
+    let deadline = Instant::now() + DETACH_TIMEOUT;
+    while is_attached(image)? {
+        if Instant::now() > deadline {
+            return Ok(true);
+        }
+        std::thread::sleep(DETACH_POLL_INTERVAL);
+    }
+    Ok(false)
 }
 
 /// Returns whether a loop device has this image as its backing file.
