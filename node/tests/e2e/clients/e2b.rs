@@ -242,7 +242,7 @@ fn api_host(world: &World) {
     let path = format!("/sandboxes/{}", created["sandboxID"].as_str().unwrap());
     assert_eq!(get("/sandboxes").json()[0]["sandboxID"], created["sandboxID"]);
     post(&format!("{path}/resume"), json!({})).expect(409);
-    post(&format!("{path}/pause"), json!({})).expect(204);
+    world.repeat_while_unavailable(|| post(&format!("{path}/pause"), json!({}))).expect(204);
     assert_eq!(get("/sandboxes").json(), json!([]));
     let resumed = post(&format!("{path}/resume"), json!({})).expect(201).json();
     for token in ["envdAccessToken", "trafficAccessToken"] {

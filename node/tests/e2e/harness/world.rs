@@ -114,14 +114,26 @@ impl World {
 
     /// Sends a GET request, retrying on 503 while the node has no leader.
     pub fn get(&self, node: usize, path: &str) -> TestResponse {
-        let deadline = Instant::now() + Duration::from_secs(60);
+        self.repeat_while_unavailable(|| self.api(node, Method::GET, path, None))
+    }
+
+    /// Repeats a request while its response is 503.
+    pub fn repeat_while_unavailable(&self, send: impl Fn() -> TestResponse) -> TestResponse {
+        let deadline = Instant::now() + isolation::scaled(2 * TIMEOUT);
         loop {
-            let response = self.api(node, Method::GET, path, None);
+            let response = send();
             if response.status != 503 || Instant::now() > deadline {
                 return response;
             }
-            std::thread::sleep(Duration::from_millis(200));
+            std::thread::sleep(POLL_INTERVAL_MAX);
         }
+    }
+
+    /// Pauses a sandbox. On a busy machine, replicating its memory can take longer than one request waits.
+    #[track_caller]
+    pub fn pause(&self, node: usize, sandbox: &TestSandbox<'_>) -> TestResponse {
+        let path = format!("/sandbox/{}/pause", sandbox.id);
+        self.repeat_while_unavailable(|| self.api(node, Method::POST, &path, None)).expect(200)
     }
 
     pub fn send(&self, request: reqwest::RequestBuilder) -> TestResponse {

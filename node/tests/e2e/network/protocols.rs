@@ -94,6 +94,6 @@ fn grpc(world: &World) {
             .arg(host(world, &sandbox, port));
     }
     // The first call wakes the sandbox.
-    world.api(0, Method::POST, &format!("/sandbox/{}/pause", sandbox.id), None).expect(200);
+    world.pause(0, &sandbox);
     stdout(&mut client);
 }

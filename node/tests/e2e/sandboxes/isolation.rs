@@ -176,7 +176,7 @@ fn pause_to_disk(world: &World) {
     };
     assert_ne!(resident(), 0);
 
-    let paused = world.api(2, Method::POST, &format!("{path}/pause"), None).expect(200).json();
+    let paused = world.pause(2, &sandbox).json();
 
     assert_eq!((&paused["state"], resident()), (&json!("paused"), 0));
     let started = world.api(0, Method::POST, &format!("{path}/start"), None).expect(200).json();

@@ -28,7 +28,7 @@ fn refused_removal(world: &World) {
     };
 
     refuses("its files have no other replica");
-    post(world, 0, &sandbox, "pause", json!({})).expect(200);
+    world.pause(0, &sandbox);
     refuses("it is running or paused");
 
     post(world, 0, &sandbox, "start", json!({})).expect(200);
@@ -42,7 +42,7 @@ fn etc_files(world: &World) {
     // The two added lines, and the two lines with the sandbox's own name.
     let kept = (0, "4\n".to_owned());
 
-    post(world, 0, &sandbox, "pause", json!({})).expect(200);
+    world.pause(0, &sandbox);
     post(world, 0, &sandbox, "start", json!({})).expect(200);
     assert_eq!(world.exec(0, &sandbox, count), kept);
 

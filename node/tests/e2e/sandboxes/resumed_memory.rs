@@ -60,7 +60,7 @@ fn drains(world: &World) {
         drain(world, sandbox);
         sql(world, sandbox, "insert into t values (1)");
 
-        world.atoll(&["sandbox", "pause", &sandbox.id]).unwrap();
+        world.pause(0, sandbox);
         assert_eq!(drain(world, sandbox)["state"], "paused");
         world.atoll(&["sandbox", "start", &sandbox.id]).unwrap();
 

@@ -165,7 +165,9 @@ fn awaited_uploads(world: &World) {
     let hold_open =
         |file: &str| in_background(&format!("exec 3>{file}; echo open >&3; exec sleep 999"), file);
     let request = |method: Method, action: &str| {
-        let response = world.api(1, method, &format!("/sandbox/{}{action}", sandbox.id), None).expect(200);
+        let path = format!("/sandbox/{}{action}", sandbox.id);
+        let response =
+            world.repeat_while_unavailable(|| world.api(1, method.clone(), &path, None)).expect(200);
         assert!(!response.headers.contains_key(warning::HEADER), "{:?}", response.headers);
         assert_ne!(response.json()["backupState"], "Error", "{}", response.body);
     };

@@ -108,7 +108,7 @@ pub(super) fn pause_and_fork(world: &World) {
     let pid = run_program(world, &holder, "hold");
     let reason = "a process holds a file lock on the volume paused-holder";
 
-    let paused = post(world, 0, &holder, "pause", json!({})).expect(200).body;
+    let paused = world.pause(0, &holder).body;
     assert!(paused.contains(reason), "{paused}");
     assert_eq!(run_program(world, &other, "probe"), BLOCKED);
     post(world, 0, &holder, "start", json!({})).expect(200);
@@ -120,7 +120,7 @@ pub(super) fn pause_and_fork(world: &World) {
 
     run(world, &holder, &format!("kill -KILL {pid}"));
     wait_until_unlocked(world, &fork);
-    let paused = post(world, 0, &holder, "pause", json!({})).expect(200).json();
+    let paused = world.pause(0, &holder).json();
     assert!(paused["errorReason"].is_null(), "{paused}");
 }
 

@@ -15,7 +15,7 @@ fn use_file(world: &World, sandbox: &TestSandbox<'_>) -> String {
 }
 
 fn while_paused(world: &World, sandbox: &TestSandbox<'_>, action: impl FnOnce()) {
-    post(world, 0, sandbox, "pause", json!({})).expect(200);
+    world.pause(0, sandbox);
     action();
     post(world, 0, sandbox, "start", json!({})).expect(200);
 }
