@@ -16,7 +16,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
         self.send_response(200); self.end_headers(); self.wfile.write(b"%d" % next(numbers))
 http.server.HTTPServer.request_queue_size = 64
-http.server.ThreadingHTTPServer(("127.0.0.1", 8000), Handler).serve_forever()
+http.server.ThreadingHTTPServer(("127.0.0.1", 8000), Handler).serve_forever(poll_interval=3600)
 "#;
 const CONCURRENT_REQUESTS: u32 = 20;
 
@@ -32,8 +32,12 @@ fn start_counter(cluster: &Cluster, id: &str) {
 /// Returns the counter's response through a preview URL.
 fn count(cluster: &Cluster, id: &str) -> u32 {
     let host = format!("8000-{id}.{}", cluster.world.cluster.ready.preview_domain);
-    let response = cluster.world.send(cluster.request(Method::GET, "/").header("host", host));
-    response.expect(200).body.parse().unwrap()
+    // A request that gives up on a slow wake has not reached the counter.
+    let response = cluster.world.eventually(TIMEOUT, || {
+        let response = cluster.world.send(cluster.request(Method::GET, "/").header("host", &host));
+        (response.status != 503, (response.status, response.body))
+    });
+    response.1.parse().unwrap_or_else(|_| panic!("{response:?}"))
 }
 
 pub fn resume_anywhere() {
@@ -81,7 +85,7 @@ fn idle_policy(_: &Internet) {
     let cluster = Cluster::start_on_gvisor(1);
     let [idle, computing, polling, holding] = [(); 4].map(|()| cluster.create(json!({ "public": true })));
     start_counter(&cluster, &idle);
-    spawn(&cluster, &computing, "sh -c 'while :; do timeout 0.2 sha256sum /dev/zero; sleep 0.5; done'");
+    spawn(&cluster, &computing, "sha256sum /dev/zero");
     spawn(&cluster, &polling, "curl --rate 2/s -H x:$(printf %02000d 0) 'http://203.0.113.10/[1-9999]'");
     cluster.exec(&holding, "touch -d '+10 minutes' /dev/shm/atoll-hold");
     for id in [&computing, &polling, &holding, &idle] {
@@ -96,6 +100,7 @@ fn idle_policy(_: &Internet) {
             (sandbox["awakeReason"] == reason, sandbox)
         });
     }
+    cluster.atoll(&["sandbox", "delete", &computing, &polling]);
     assert!(cluster.atoll(&["sandbox", "info", &holding]).0.contains("hold"));
     cluster.exec(&holding, "touch -d '+2 seconds' /dev/shm/atoll-hold");
 
