@@ -69,6 +69,12 @@ impl Model {
             self.save(save, index);
         }
 
+        // After a move, the new owner replicates paused memory in the background. A pause waits for that.
+        for index in
+            affected.iter().filter(|it| self.has_replicated_memory(**it) && (**it != index || save.is_none()))
+        {
+            self.cluster.act(&self.sandboxes[*index].id, "pause");
+        }
         affected.iter().for_each(|index| self.endanger_process(*index));
         let killed = self.cluster.kill(&node);
 
