@@ -30,6 +30,8 @@ from suite_results import record
 TIMEOUT_S = 10 * 60
 SUITE_TIMEOUTS_S = {
     "default": 6 * 60,
+    # The test of Git LFS allows itself 15 minutes.
+    "slow": 16 * 60,
     # These tests allow one command 20 and 25 minutes.
     "integrations": 30 * 60,
     "toolchains": 30 * 60,

@@ -1,5 +1,6 @@
 """Tests volumes that are mounted in each other and in the user's home."""
 
+import time
 import uuid
 
 from daytona.v2 import VolumeMount
@@ -13,6 +14,8 @@ class Mounts(SandboxCase):
     def setUp(self):
         self.volume = client.v0.volume.get(f"mounts-{uuid.uuid4().hex}", create=True)
         self.addCleanup(client.v0.volume.delete, self.volume)
+        while client.v0.volume.get(self.volume.name).state != "ready":
+            time.sleep(1)
 
     def mount(self, path, subpath, read_only=False):
         return VolumeMount(volume_id=self.volume.id, mount_path=path, subpath=subpath or None, read_only=read_only)

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::symlink;
+use std::time::Instant;
 
 use atoll_wait::TIMEOUT;
 use reqwest::Method;
@@ -24,13 +25,21 @@ fn create_from_image(world: &World) {
     });
     let call =
         |method, path: &str, body| super::call(world, &world.cluster.ready.api_key, method, path, body);
-    let create = |body| call(Method::POST, "/v2/sandboxes", body);
     // A create gives up before a build on a busy machine has to end, and the next one continues.
+    let create = |body: Value| {
+        let deadline = Instant::now() + 4 * TIMEOUT;
+        loop {
+            let response = call(Method::POST, "/v2/sandboxes", body.clone());
+            let is_late = ["did not start within", "if a sandbox was created"]
+                .iter()
+                .any(|text| response.body.contains(text));
+            if !is_late || Instant::now() > deadline {
+                return response;
+            }
+        }
+    };
     let check = |body: Value| {
-        let created = world.eventually(4 * TIMEOUT, || {
-            let response = create(body.clone());
-            (!response.body.contains("did not start within"), response.json())
-        });
+        let created = create(body).expect(201).json();
         assert_eq!(created["templateID"], image, "{created}");
         let sandbox = world
             .track(&world.get(US, &format!("/sandbox/{}", created["sandboxID"].as_str().unwrap())).json());
