@@ -43,8 +43,6 @@ const OUTPUT_BUFFER_CHUNKS: usize = 8;
 const CLEANUP_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval between download progress lines.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-/// The pauses between attempts to pull a base image while its registry is unreachable or overloaded.
-const PULL_RETRY_DELAYS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(2)];
 const MB: f64 = 1e6;
 
 #[derive(Debug, Clone)]
@@ -155,19 +153,9 @@ impl BuildHost for SandboxBuildHost {
         let download = Arc::new(PullProgress::default());
         let recorder = download.clone();
         let progress = Progress::new(move |blob, written, bytes| recorder.update(blob, written, bytes));
-        let pull = || self.store().pull_as_any(&reference, identities.clone(), progress.clone());
-        let mut pulling = std::pin::pin!(async {
-            for delay in PULL_RETRY_DELAYS {
-                match pull().await {
-                    Err(StoreError::Unreachable(reason)) => {
-                        log.line(&format!(" ---> Retrying, because {reason}"))
-                    }
-                    result => return result,
-                }
-                tokio::time::sleep(delay).await;
-            }
-            pull().await
-        });
+        let on_retry = |reason: &str| log.line(&format!(" ---> Retrying, because {reason}"));
+        let mut pulling =
+            std::pin::pin!(self.store().pull_with_retry(&reference, identities, progress, on_retry));
         let mut ticks = tokio::time::interval(PROGRESS_INTERVAL);
         // The first tick completes immediately.
         ticks.tick().await;

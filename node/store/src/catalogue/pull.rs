@@ -15,9 +15,6 @@ use crate::names;
 
 /// Timeout per image, across all attempts.
 const PULL_TIMEOUT: Duration = Duration::from_secs(45 * 60);
-/// Attempts while the registry cannot be reached. An interrupted download resumes.
-const MAX_ATTEMPTS: u32 = 3;
-const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 
 pub struct Puller {
     pub(crate) store: Store,
@@ -50,20 +47,9 @@ impl Puller {
         if let Some(imported) = names::imported(&self.store, organization_id, &reference).await {
             return self.store.pull(&imported.to_string(), None, Progress::default()).await;
         }
-        let mut backoff = INITIAL_BACKOFF;
-        let pull = || {
-            let identities = self.passwords.for_image(organization_id, &reference);
-            self.store.pull_as_any(image, identities, Progress::default())
-        };
-        for _ in 1..MAX_ATTEMPTS {
-            match pull().await {
-                Err(StoreError::Unreachable(reason)) => info!(image, reason, "retrying a registry request"),
-                result => return result,
-            }
-            tokio::time::sleep(backoff).await;
-            backoff *= 2;
-        }
-        pull().await
+        let identities = self.passwords.for_image(organization_id, &reference);
+        let log = |reason: &str| info!(image, reason, "retrying a registry request");
+        self.store.pull_with_retry(image, identities, Progress::default(), log).await
     }
 }
 

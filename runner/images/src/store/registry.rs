@@ -4,7 +4,7 @@
 //! send credentials wherever a registry points. Here every response is bounded, and a password is sent only
 //! to the registry or its token service, which must use TLS unless its host is listed as insecure.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -40,6 +40,7 @@ const TOKEN_BYTES_MAX: u64 = 64 * 1024;
 /// Tokens are cached until this long before they expire. If they are valid for less, they are used only once.
 const TOKEN_MARGIN: Duration = Duration::from_secs(10);
 const TOKENS_MAX: usize = 1000;
+const RESPONSIVE_HOSTS_MAX: usize = 1000;
 /// Maximum attempts per blob. Each attempt resumes the download, and progress resets the count.
 const ATTEMPTS_MAX: u32 = 5;
 const INITIAL_BACKOFF: Duration = Duration::from_millis(300);
@@ -53,6 +54,8 @@ pub struct RegistryClient {
     registries: Arc<Registries>,
     known: OnceLock<Arc<dyn KnownCredentials>>,
     tokens: Mutex<HashMap<TokenKey, (String, Instant)>>,
+    /// See [`RegistryClient::has_responded`].
+    responsive_hosts: Mutex<HashSet<String>>,
 }
 
 /// An HTTP client, and the hosts that it may reach.
@@ -101,6 +104,7 @@ impl RegistryClient {
             registries,
             known: OnceLock::new(),
             tokens: Mutex::default(),
+            responsive_hosts: Mutex::default(),
         })
     }
 
@@ -133,6 +137,24 @@ impl RegistryClient {
             is_mirror: true,
         });
         mirrored.chain((!mirrors.only).then(|| remote.clone())).collect()
+    }
+
+    /// Returns whether the registry or one of its mirrors has served this process, or has said that it is overloaded.
+    pub fn has_responded(&self, remote: &RemoteRepository) -> bool {
+        let hosts = self.responsive_hosts.lock();
+        self.sources(remote).iter().any(|source| hosts.contains(&source.host))
+    }
+
+    fn record_response(&self, remote: &RemoteRepository, status: StatusCode) {
+        if status.is_success()
+            || [StatusCode::TOO_MANY_REQUESTS, StatusCode::SERVICE_UNAVAILABLE].contains(&status)
+        {
+            let mut hosts = self.responsive_hosts.lock();
+            if hosts.len() >= RESPONSIVE_HOSTS_MAX {
+                hosts.clear();
+            }
+            hosts.insert(remote.host.clone());
+        }
     }
 
     fn transport(&self, remote: &RemoteRepository) -> &Transport {
@@ -378,6 +400,7 @@ impl RegistryClient {
                 None => request(http),
             };
             let response = self.fetch(remote, authorized).await?;
+            self.record_response(remote, response.status());
             match response.status() {
                 StatusCode::UNAUTHORIZED => {
                     authorization = Some(self.authorize(remote, &key, &response).await?);

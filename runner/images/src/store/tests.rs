@@ -4,6 +4,7 @@ mod full_disk;
 mod hosted;
 mod indexing;
 mod mirrors;
+mod outages;
 mod peers;
 mod pruning;
 

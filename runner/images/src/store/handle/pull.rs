@@ -1,5 +1,7 @@
 //! Resolves image references to manifests, and pulls complete images.
 
+use std::time::Duration;
+
 use atoll_runtime::{Digest, Image};
 use futures_util::StreamExt;
 
@@ -11,6 +13,13 @@ use crate::store::names::{NameRecord, Origin};
 use crate::store::reference::{LOCAL_HOST, Reference, Version};
 use crate::store::registry::RemoteRepository;
 use crate::store::{CONFIG_BYTES_MAX, MANIFEST_BYTES_MAX, Progress, StoreError};
+
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(15);
+/// How long a pull waits for a registry that is down or limits its requests.
+const OUTAGE_WAIT: Duration = Duration::from_secs(300);
+/// The same for a registry that has never responded, whose name is probably mistyped.
+const UNKNOWN_REGISTRY_WAIT: Duration = Duration::from_secs(3);
 
 /// An image whose blobs are all in this store.
 #[derive(Debug, Clone)]
@@ -50,9 +59,33 @@ impl Store {
         Ok(self.read_image(reference, top, remote.as_ref(), accepted).await?.2)
     }
 
+    /// Pulls an image that a user has named, and waits while its registry is unavailable. An interrupted download
+    /// resumes. `on_retry` receives the reason for each wait.
+    pub async fn pull_with_retry(
+        &self,
+        reference: &str,
+        identities: Vec<Credentials>,
+        progress: Progress,
+        on_retry: impl Fn(&str),
+    ) -> Result<PulledImage, StoreError> {
+        let (_, remote) = self.read_reference(reference, Identity::Specific(None))?;
+        let (mut waited, mut delay) = (Duration::ZERO, RETRY_DELAY_MIN);
+        loop {
+            let pulled = self.pull_as_any(reference, identities.clone(), progress.clone()).await;
+            let is_known = remote.as_ref().is_some_and(|remote| self.0.registry.has_responded(remote));
+            let limit = if is_known { OUTAGE_WAIT } else { UNKNOWN_REGISTRY_WAIT };
+            match pulled {
+                Err(StoreError::Unreachable(reason)) if waited < limit => on_retry(&reason),
+                pulled => return pulled,
+            }
+            tokio::time::sleep(delay).await;
+            (waited, delay) = (waited + delay, RETRY_DELAY_MAX.min(2 * delay));
+        }
+    }
+
     /// Tries [`Store::pull`] with each identity until the registry grants access. With no identities, uses
     /// the operator's credentials, if any.
-    pub async fn pull_as_any(
+    async fn pull_as_any(
         &self,
         reference: &str,
         identities: Vec<Credentials>,
