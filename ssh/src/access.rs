@@ -7,12 +7,12 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use atoll_api::access::{Credential, SshGrant, Target, authorize};
 use atoll_api::ids::{OrganizationId, RequestId, SandboxId};
 use atoll_api::tokens::SshToken;
-use atoll_mesh::dial::{ByteStream, DIAL_DEADLINE_MS, Dial, DialError, Directory, DirectoryError, IdleTimer};
+use atoll_mesh::dial::{ByteStream, Dial, Directory, DirectoryError, IdleTimer};
 use russh::keys::Certificate;
-use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
 use crate::certificate;
+use crate::dial_queue::DialQueue;
 use crate::refusal::Refusal;
 
 /// The cluster services that the gateway depends on.
@@ -24,16 +24,14 @@ pub(crate) struct Services {
 
 const CA_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const DIRECTORY_DEADLINE_MS: u64 = 10_000;
-/// A backstop in case the dialer exceeds [`DIAL_DEADLINE_MS`].
-const DIAL_TIMEOUT_MS: u64 = DIAL_DEADLINE_MS + 2_000;
-/// The daemon closes connections if more than 64 have not sent their preamble, so a burst of channels must queue.
-const CONCURRENT_DAEMON_DIALS_MAX: usize = 32;
 
 /// Proof that a token or certificate was valid when the client logged in.
 pub(crate) struct Access {
     services: Services,
     grant: Grant,
-    daemon_dials: Semaphore,
+    daemon_dials: DialQueue,
+    /// Separate, so that a program that accepts no connections does not delay terminals.
+    port_dials: DialQueue,
 }
 
 enum Grant {
@@ -49,7 +47,7 @@ enum Grant {
 
 impl Access {
     fn new(services: Services, grant: Grant) -> Access {
-        Access { services, grant, daemon_dials: Semaphore::new(CONCURRENT_DAEMON_DIALS_MAX) }
+        Access { services, grant, daemon_dials: DialQueue::new(), port_dials: DialQueue::new() }
     }
 
     /// Authenticates a user name of the form `TOKEN` or `SANDBOX_ID#TOKEN`. Malformed and unknown tokens get
@@ -103,17 +101,11 @@ impl Access {
 
     pub(crate) async fn dial(&self, target: Target, request_id: &RequestId) -> Result<ByteStream, Refusal> {
         let authorized = self.authorize(target).await?;
-        let dialled = async {
-            let _permit = match target {
-                Target::Daemon => self.daemon_dials.acquire().await.ok(),
-                Target::Port(_) => None,
-            };
-            self.services.dial.dial(&authorized, request_id, IdleTimer::Reset).await
+        let queue = match target {
+            Target::Daemon => &self.daemon_dials,
+            Target::Port(_) => &self.port_dials,
         };
-        match timeout(Duration::from_millis(DIAL_TIMEOUT_MS), dialled).await {
-            Ok(stream) => Ok(stream?),
-            Err(_) => Err(DialError::TimedOut.into()),
-        }
+        Ok(queue.run(self.services.dial.dial(&authorized, request_id, IdleTimer::Reset)).await?)
     }
 
     async fn authorize(&self, target: Target) -> Result<atoll_api::access::AuthorizedSandbox, Refusal> {

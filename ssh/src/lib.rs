@@ -20,6 +20,7 @@ mod access;
 mod admission;
 mod certificate;
 mod config;
+mod dial_queue;
 mod forward;
 mod host_key;
 mod input;
