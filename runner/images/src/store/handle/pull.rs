@@ -1,9 +1,12 @@
 //! Resolves image references to manifests, and pulls complete images.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_runtime::{Digest, Image};
 use futures_util::StreamExt;
+use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::{MAX_PARALLEL_LAYERS, Store};
 use crate::store::access::{Credentials, Identity};
@@ -70,12 +73,20 @@ impl Store {
     ) -> Result<PulledImage, StoreError> {
         let (_, remote) = self.read_reference(reference, Identity::Specific(None))?;
         let (mut waited, mut delay) = (Duration::ZERO, RETRY_DELAY_MIN);
+        // An attempt on a registry that hangs takes much longer than the delay after it.
+        let received_at = Arc::new(Mutex::new(Instant::now()));
+        let shared = received_at.clone();
+        let progress = Progress::new(move |blob, written, bytes| {
+            *shared.lock() = Instant::now();
+            progress.report(blob, written, bytes);
+        });
         loop {
             let pulled = self.pull_as_any(reference, identities.clone(), progress.clone()).await;
             let is_known = remote.as_ref().is_some_and(|remote| self.0.registry.has_responded(remote));
             let limit = if is_known { OUTAGE_WAIT } else { UNKNOWN_REGISTRY_WAIT };
+            let may_wait = waited < limit && received_at.lock().elapsed() < OUTAGE_WAIT;
             match pulled {
-                Err(StoreError::Unreachable(reason)) if waited < limit => on_retry(&reason),
+                Err(StoreError::Unreachable(reason)) if may_wait => on_retry(&reason),
                 pulled => return pulled,
             }
             tokio::time::sleep(delay).await;
