@@ -46,6 +46,14 @@ pub trait ImageSource: Send + Sync + 'static {
     fn retain(&self, _image: &CommittedImage) -> Option<InUseGuard> {
         None
     }
+    /// Like [`ImageSource::retain`], but returns `None` unless this node has all of the image's blobs.
+    async fn retain_if_local(&self, _reference: &str) -> Option<InUseGuard> {
+        None
+    }
+    /// Creates a file without a name, if `bytes` fit beside the blobs.
+    fn temporary_file(&self, _bytes: u64) -> Result<File, RuntimeError> {
+        Err(no_store())
+    }
     /// Makes the image eligible for garbage collection regardless of its last use, unless it is still
     /// referenced.
     async fn release(&self, _image: &Image) {}

@@ -25,6 +25,7 @@ use crate::dialing::{DialTargets, ReadyError};
 use crate::durations::OperationMetrics;
 use crate::last_boot::LastBoot;
 use crate::liveness::Probes;
+use crate::memory_image::MemoryFormat;
 use crate::mount::Mounts;
 use crate::operations::Operations;
 use crate::parent_spans::ParentSpans;
@@ -363,21 +364,22 @@ impl RunnerHandle {
         let memory = match scope {
             MigrationScope::Disk => None,
             MigrationScope::DiskAndMemory => {
-                let saved = self.operations.save_memory(incarnation, &policy.name).await;
+                let saved = self.operations.save_memory(incarnation, &policy.name, MemoryFormat::Tar).await;
                 Some(saved.map_err(text)?.ok_or("its memory could not be saved")?)
             }
         };
         Ok(Released { disk, memory, taken_at_ms })
     }
 
-    /// Stores the memory of a paused sandbox as an image of the repository `name`. Returns `None` if the memory is not on
-    /// disk.
+    /// Stores the memory of a paused sandbox as an image of the repository `name`, which shares the unchanged pages
+    /// with the `previous` one. Returns `None` if the memory is not on disk.
     pub async fn save_memory(
         &self,
         incarnation: Incarnation,
         name: &str,
+        previous: Option<&ImageRef>,
     ) -> Result<Option<CommittedImage>, RuntimeError> {
-        self.operations.save_memory(incarnation, name).await
+        self.operations.save_memory(incarnation, name, MemoryFormat::Pages { previous }).await
     }
 
     /// Requests an immediate checkpoint if the disk has changed since mark `since`. Returns whether it has

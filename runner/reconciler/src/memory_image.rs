@@ -1,8 +1,13 @@
-//! Packages a sandbox's memory as a single-layer image for migration or forking. The image includes the
+//! Packages a sandbox's memory as an image for a pause, a migration or a fork. The image includes the
 //! daemon's secret, because a resumed daemon keeps using it. A fork's daemon gets a new secret once it is
 //! running.
 
-use std::io::{Cursor, Read};
+mod pages;
+mod storage;
+
+use std::fs::File;
+use std::io::Cursor;
+use std::os::unix::fs::FileExt;
 
 use atoll_api::ids::ImageRef;
 use atoll_images::ImageSource;
@@ -12,8 +17,8 @@ use atoll_runtime::{
 };
 use tokio::io::AsyncReadExt;
 
+use self::storage::{open_tar, store_pages, store_tar};
 use crate::mount::{Mounts, Secret};
-use crate::operations::import_image;
 use crate::saved_daemon;
 
 /// The name of the first tar entry identifies the [`RestoreTarget`].
@@ -25,9 +30,18 @@ const HEAD_BYTES: usize = 512;
 
 /// The sandbox that will resume from a memory image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum RestoreTarget {
+enum RestoreTarget {
     SameSandbox,
     Fork,
+}
+
+/// How a memory image stores its tar.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum MemoryFormat<'a> {
+    /// As its only layer, which every release can read.
+    Tar,
+    /// As the [`pages`] that the `previous` image lacks.
+    Pages { previous: Option<&'a ImageRef> },
 }
 
 /// Saves a suspended sandbox's memory as an image. Returns `None` if the memory is not on disk.
@@ -37,30 +51,41 @@ pub(crate) async fn save(
     mounts: &Mounts,
     incarnation: Incarnation,
     name: &str,
+    format: MemoryFormat<'_>,
 ) -> Result<Option<CommittedImage>, RuntimeError> {
     let Some(memory_images) = runtime.memory_images() else { return Ok(None) };
     let Some(memory) = memory_images.memory(incarnation).await? else { return Ok(None) };
-    save_for(RestoreTarget::SameSandbox, memory, images, mounts, incarnation, name).await.map(Some)
+    let tar = with_secret(RestoreTarget::SameSandbox, memory, mounts, incarnation).await?;
+    match format {
+        MemoryFormat::Tar => store_tar(images, tar, name).await.map(Some),
+        MemoryFormat::Pages { previous } => store_pages(images, tar, previous, name).await.map(Some),
+    }
 }
 
-pub(crate) async fn save_for(
-    target: RestoreTarget,
+pub(crate) async fn save_for_fork(
     memory: LayerTar,
     images: &dyn ImageSource,
     mounts: &Mounts,
     incarnation: Incarnation,
     name: &str,
 ) -> Result<CommittedImage, RuntimeError> {
+    store_tar(images, with_secret(RestoreTarget::Fork, memory, mounts, incarnation).await?, name).await
+}
+
+async fn with_secret(
+    target: RestoreTarget,
+    memory: LayerTar,
+    mounts: &Mounts,
+    incarnation: Incarnation,
+) -> Result<LayerTar, RuntimeError> {
     let mounts = mounts.clone();
     let secret = blocking(move || Ok(mounts.secret(incarnation))).await?;
     let secret = secret.ok_or_else(|| RuntimeError::Host("the secret of the sandbox is lost".into()))?;
     let prefix = first_entry(target, &secret).map_err(io_error("write a secret"))?;
-    let layer: LayerTar = Box::new(AsyncReadExt::chain(Cursor::new(prefix), memory));
-    let layer = images.read_layer(layer).await?;
-    images.stack(&Image::named(name), &[], layer, name).await
+    Ok(Box::new(AsyncReadExt::chain(Cursor::new(prefix), memory)))
 }
 
-/// Restores an image from [`save_for`] into a new sandbox, which then only needs to be resumed.
+/// Restores a saved image into a new sandbox, which then only needs to be resumed.
 pub(crate) async fn restore(
     runtime: &dyn Runtime,
     images: &dyn ImageSource,
@@ -68,17 +93,42 @@ pub(crate) async fn restore(
     incarnation: Incarnation,
     reference: &ImageRef,
 ) -> Result<(), RuntimeError> {
-    let memory = images.resolve(reference).await?;
-    let [layer] = &memory.layers[..] else {
-        return Err(RuntimeError::Host(format!("{reference} is not a memory image")));
+    let stored = images.resolve(reference).await?;
+    let imported = async {
+        let (memory, tar) = open_tar(images, &stored).await?;
+        import(runtime, images, mounts, incarnation, &memory, tar).await
     };
-    let mut blob = images.open(&layer.blob).await?;
+    let result = imported.await;
+    match &result {
+        // Release the image early, because it is as large as the memory.
+        Ok(()) => images.release(&stored).await,
+        Err(RuntimeError::DiskFull(_)) => {}
+        // The next attempt replaces a corrupt blob with a replica.
+        Err(_) => {
+            for layer in &stored.layers {
+                images.remove_if_corrupt(&layer.blob).await;
+            }
+        }
+    }
+    result
+}
+
+/// `tar` is the only layer of `memory`.
+async fn import(
+    runtime: &dyn Runtime,
+    images: &dyn ImageSource,
+    mounts: &Mounts,
+    incarnation: Incarnation,
+    memory: &Image,
+    tar: File,
+) -> Result<(), RuntimeError> {
+    let reopen = || tar.try_clone().map_err(io_error("open a memory image"));
     // The runtime may have the daemon even if this fails.
-    let provided = saved_daemon::provide(images, mounts, incarnation, &layer.blob).await;
-    let mounts = mounts.clone();
+    let provided = saved_daemon::provide(images, mounts, incarnation, reopen()?).await;
+    let (mounts, file) = (mounts.clone(), reopen()?);
     blocking(move || {
         let mut prefix = [0; HEAD_BYTES + SECRET_BYTES];
-        blob.read_exact(&mut prefix).map_err(io_error("read a secret"))?;
+        file.read_exact_at(&mut prefix, 0).map_err(io_error("read a secret"))?;
         let secret = std::str::from_utf8(&prefix[HEAD_BYTES..]).ok().and_then(Secret::parse);
         let secret =
             secret.filter(|_| [SECRET_NAME, PARENT_SECRET_NAME].iter().any(|name| prefix.starts_with(name)));
@@ -89,18 +139,17 @@ pub(crate) async fn restore(
         mounts.store_secret(incarnation, &secret)
     })
     .await?;
-    import_image(runtime, images, &memory).await?;
+    if let Some(blob) = runtime.missing_blobs(memory).await?.pop() {
+        runtime.import(memory, vec![(blob, tar)]).await?;
+    }
     let memory_images = runtime.memory_images().ok_or(Unsupported::MemoryImages)?;
-    match (memory_images.import_memory(incarnation, &memory).await, provided) {
+    match (memory_images.import_memory(incarnation, memory).await, provided) {
         // Another attempt may reach a node that has the daemon.
         (Err(RuntimeError::MemoryLost(reason)), Err(error)) => {
-            return Err(RuntimeError::Host(format!("{reason}; {error}")));
+            Err(RuntimeError::Host(format!("{reason}; {error}")))
         }
-        (imported, _) => imported?,
+        (imported, _) => imported,
     }
-    // Release the image early, because it is as large as the memory.
-    images.release(&memory).await;
-    Ok(())
 }
 
 /// Returns the secret as a tar entry that can be prepended to another tar.

@@ -27,6 +27,7 @@ use crate::handle::RunnerDialError;
 use crate::identity::{DaemonResponse, LIMITS, rotate_secret, send_identity};
 use crate::liveness::{until_stalled, until_starved};
 use crate::memory_image;
+use crate::memory_image::MemoryFormat;
 use crate::mount::{Mounts, Secret};
 use crate::parent_spans::ParentSpans;
 use crate::reconcile::{
@@ -289,8 +290,9 @@ impl Operations {
         &self,
         incarnation: Incarnation,
         name: &str,
+        format: MemoryFormat<'_>,
     ) -> Result<Option<CommittedImage>, RuntimeError> {
-        memory_image::save(&*self.runtime, &*self.images, &self.mounts, incarnation, name).await
+        memory_image::save(&*self.runtime, &*self.images, &self.mounts, incarnation, name, format).await
     }
 
     async fn identify(&self, incarnation: Incarnation, spec: &RunnerSpec) -> Result<(), OperationError> {

@@ -2,7 +2,7 @@
 //! a node lacks if it has joined after an upgrade. Nodes serve their daemons to each other as blobs.
 
 use std::fs::{self, File};
-use std::io::{self, BufReader, Read, Write};
+use std::io::{self, BufReader, Read, Seek, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Duration;
@@ -26,16 +26,15 @@ struct Versions {
     daemon: String,
 }
 
-/// Puts the daemon of the memory layer `blob` at [`MountDir::SAVED_DAEMON`], and fetches it first if necessary.
+/// Puts the daemon of a memory image's `tar` at [`MountDir::SAVED_DAEMON`], and fetches it first if necessary.
 pub(crate) async fn provide(
     images: &dyn ImageSource,
     mounts: &Mounts,
     incarnation: Incarnation,
-    blob: &Digest,
+    tar: File,
 ) -> Result<(), RuntimeError> {
-    let layer = images.open(blob).await?;
     // The runtime reports a malformed image.
-    let Some(digest) = blocking(move || Ok(daemon_of(layer))).await? else { return Ok(()) };
+    let Some(digest) = blocking(move || Ok(daemon_of(tar))).await? else { return Ok(()) };
     let kept = mounts.daemon_path(&digest);
     let fetched = if kept.exists() { None } else { Some(fetch(images, &digest).await?) };
     let offered = mounts.mount_dir(incarnation).join(MountDir::SAVED_DAEMON);
@@ -50,8 +49,9 @@ pub(crate) async fn provide(
     .await
 }
 
-fn daemon_of(layer: File) -> Option<Digest> {
-    let mut tar = TarReader::new(BufReader::new(layer));
+fn daemon_of(mut tar: File) -> Option<Digest> {
+    tar.rewind().ok()?;
+    let mut tar = TarReader::new(BufReader::new(tar));
     while tar.next_entry().ok()??.path != VERSIONS_ENTRY {
         tar.skip_content().ok()?;
     }
@@ -119,14 +119,16 @@ mod tests {
         let incarnation = Incarnation { sandbox_id, generation: Generation(1) };
         let offered = mounts.prepare(incarnation).unwrap().join(MountDir::SAVED_DAEMON);
         let layer = store.put_bytes(&memory_layer(OLDER)).await.unwrap();
-        assert!(provide(&store, &mounts, incarnation, &layer).await.is_err());
+        assert!(provide(&store, &mounts, incarnation, store.open_local(&layer).unwrap().0).await.is_err());
 
         let digest = store.put_bytes(OLDER).await.unwrap();
-        provide(&store, &mounts, incarnation, &layer).await.unwrap();
+        provide(&store, &mounts, incarnation, store.open_local(&layer).unwrap().0).await.unwrap();
 
         assert_eq!(fs::read(offered).unwrap(), OLDER);
         assert_eq!(fs::read(mounts.daemon_path(&digest)).unwrap(), OLDER);
         let names_a_layer = store.put_bytes(&memory_layer(&memory_layer(OLDER))).await.unwrap();
-        assert!(provide(&store, &mounts, incarnation, &names_a_layer).await.is_err());
+        assert!(
+            provide(&store, &mounts, incarnation, store.open_local(&names_a_layer).unwrap().0).await.is_err()
+        );
     }
 }

@@ -187,8 +187,8 @@ impl Store {
         let in_use = self.uses().manifests();
         let live_names = self.names().list()?.into_iter().filter(|record| record.origin != Origin::Removed);
         // No record references these images yet, and they may share a blob with a retired image.
-        let newest = self.unnamed().prune(|manifest| self.is_idle(manifest, grace));
-        let roots = live_names.map(|record| record.digest).chain(newest).chain(in_use);
+        let recent = self.unnamed().prune(|manifest| self.is_idle(manifest, grace));
+        let roots = live_names.map(|record| record.digest).chain(recent).chain(in_use);
         let marked = self.reachable_from(roots.chain(needed.iter().copied()));
         let mut stats = GcStats::default();
         for blob in self.blobs().list()? {

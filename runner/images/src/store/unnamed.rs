@@ -51,8 +51,8 @@ impl UnnamedImages {
         self.0.lock().remove(repository).into_iter().flatten().map(|image| image.manifest).collect()
     }
 
-    /// Removes expired images and returns the newest remaining image of each repository. `is_expired` runs
-    /// without the lock held.
+    /// Removes expired images and returns the remaining ones that are not superseded. `is_expired` runs without the
+    /// lock held.
     pub(super) fn prune(&self, is_expired: impl Fn(&Digest) -> bool) -> Vec<Digest> {
         let mut expired: Vec<Digest> = self.0.lock().values().flatten().map(|image| image.manifest).collect();
         expired.retain(is_expired);
@@ -62,6 +62,6 @@ impl UnnamedImages {
             images.retain(|image| expired.binary_search(&image.manifest).is_err());
             !images.is_empty()
         });
-        all.values().filter_map(|images| Some(images.last()?.manifest)).collect()
+        all.values().flatten().filter(|image| !image.is_superseded).map(|image| image.manifest).collect()
     }
 }

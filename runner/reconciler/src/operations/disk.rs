@@ -12,7 +12,7 @@ use atoll_runtime::{
 use super::Operations;
 use super::rendezvous::Participant;
 use crate::assignment::{CaptureRequest, Captured, CheckpointPolicy, CheckpointTaken};
-use crate::memory_image::{self, RestoreTarget};
+use crate::memory_image;
 use crate::reconcile::{OperationError, Quiesce};
 
 /// Bounds pre-copy rounds, because a program may write faster than its disk can be read.
@@ -75,9 +75,7 @@ impl Operations {
         let memory = match memory {
             Some(Ok(layer)) => {
                 let (images, mounts) = (&*self.images, &self.mounts);
-                let image =
-                    memory_image::save_for(RestoreTarget::Fork, layer, images, mounts, incarnation, name)
-                        .await;
+                let image = memory_image::save_for_fork(layer, images, mounts, incarnation, name).await;
                 Some(image.map_err(|error| error.to_string()))
             }
             Some(Err(reason)) => Some(Err(reason)),

@@ -30,7 +30,7 @@ const RETRY_FACTOR: u32 = 10;
 /// What this process remembers of a sandbox's pauses.
 #[derive(Default)]
 struct Attempts {
-    /// The latest image, which the store may evict once there is another.
+    /// The latest image. The next one shares its pages, and the store may then evict it.
     image: Option<ImageRef>,
     /// The `desired_version` of the last attempt, and when that pause may be tried again.
     not_before: Option<(u64, Instant)>,
@@ -131,8 +131,8 @@ impl Owner {
     ) -> Result<ImageRef, String> {
         let memory = async {
             let incarnation = Incarnation { sandbox_id, generation: record.placement.generation };
-            let saved =
-                self.runner.save_memory(incarnation, &image_name(record.organization_id, sandbox_id)).await;
+            let name = image_name(record.organization_id, sandbox_id);
+            let saved = self.runner.save_memory(incarnation, &name, latest.as_ref()).await;
             let image = saved.map_err(|error| error.to_string())?.ok_or("it is not on disk")?.reference;
             let earlier = latest.replace(image.clone()).filter(|earlier| *earlier != image);
             supersede(&self.captures.store, earlier.as_ref());

@@ -7,7 +7,7 @@ use atoll_runtime::{CommittedImage, Digest, DiskSpace, Image, Layer, LayerTar, R
 
 use super::Store;
 use crate::source::ImageSource;
-use crate::store::{BlobWriter, InUseGuard, Progress, Reference};
+use crate::store::{BlobWriter, InUseGuard, Progress, Reference, StoreError};
 
 #[async_trait]
 impl ImageSource for Store {
@@ -45,6 +45,18 @@ impl ImageSource for Store {
 
     fn retain(&self, image: &CommittedImage) -> Option<InUseGuard> {
         Some(self.mark_in_use(image.reference.parse::<Reference>().ok()?.digest()?))
+    }
+
+    async fn retain_if_local(&self, reference: &str) -> Option<InUseGuard> {
+        let (store, manifest) = (self.clone(), reference.parse::<Reference>().ok()?.digest()?);
+        let guard = self.mark_in_use(manifest);
+        tokio::task::spawn_blocking(move || store.has_replica(manifest)).await.ok()?.then_some(guard)
+    }
+
+    fn temporary_file(&self, bytes: u64) -> Result<File, RuntimeError> {
+        let (file, space) = Store::temporary_file(self).map_err(StoreError::Io)?;
+        space.ensure(bytes).map_err(StoreError::Io)?;
+        Ok(file)
     }
 
     async fn stack(
