@@ -134,6 +134,8 @@ pub(super) type Dependents = BTreeMap<SandboxId, BTreeSet<SandboxId>>;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct NodeIndex {
     pub(super) sandbox_ids: BTreeSet<SandboxId>,
+    /// The subset of `sandbox_ids` that is not [at rest](SandboxRecord::is_at_rest).
+    pub(super) active: BTreeSet<SandboxId>,
     /// The subset of `sandbox_ids` whose image comes from a build.
     pub(super) from_builds: BTreeSet<SandboxId>,
     pub(super) usage: NodeUsage,
@@ -190,6 +192,7 @@ impl Index {
         if record.has_node() {
             let on_node = self.by_node.entry(record.placement.node_id).or_default();
             on_node.sandbox_ids.insert(sandbox_id);
+            on_node.active.extend((!record.is_at_rest()).then_some(sandbox_id));
             on_node.from_builds.extend(record.origin.build.map(|_| sandbox_id));
             on_node.usage = on_node.usage.plus(NodeUsage::for_record(record));
             on_node.slots += u64::from(record.uses_memory());
@@ -260,6 +263,7 @@ impl Index {
             && let Some(on_node) = self.by_node.get_mut(&node_id)
         {
             on_node.sandbox_ids.remove(&sandbox_id);
+            on_node.active.remove(&sandbox_id);
             on_node.from_builds.remove(&sandbox_id);
             on_node.usage = on_node.usage.minus(NodeUsage::for_record(record));
             on_node.slots -= u64::from(record.uses_memory());

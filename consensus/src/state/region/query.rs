@@ -1,5 +1,7 @@
 //! Queries of a region's state. None changes it, and the current time is always an argument.
 
+use std::collections::BTreeSet;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
@@ -137,7 +139,19 @@ impl RegionState {
 
     /// Returns all sandboxes placed on the node in any desired state, ordered by ID.
     pub fn assignments(&self, node_id: NodeId) -> impl Iterator<Item = (SandboxId, &SandboxRecord)> {
-        let sandbox_ids = self.index.by_node.get(&node_id).map(|on_node| &on_node.sandbox_ids);
+        self.records_of(self.index.by_node.get(&node_id).map(|on_node| &on_node.sandbox_ids))
+    }
+
+    /// Like [`RegionState::assignments`], without the sandboxes [at rest](SandboxRecord::is_at_rest). Periodic tasks use
+    /// this, because a node may have thousands of those.
+    pub fn active_assignments(&self, node_id: NodeId) -> impl Iterator<Item = (SandboxId, &SandboxRecord)> {
+        self.records_of(self.index.by_node.get(&node_id).map(|on_node| &on_node.active))
+    }
+
+    fn records_of<'a>(
+        &'a self,
+        sandbox_ids: Option<&'a BTreeSet<SandboxId>>,
+    ) -> impl Iterator<Item = (SandboxId, &'a SandboxRecord)> {
         sandbox_ids
             .into_iter()
             .flatten()

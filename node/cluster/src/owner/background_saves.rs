@@ -122,7 +122,7 @@ impl Owner {
         let (now, mut previous, mut ready) = (Instant::now(), std::mem::take(schedules), Vec::new());
         self.region.read(|state| {
             for (sandbox_id, record) in
-                state.assignments(self.me).filter(|(_, it)| state.saves_continuously(it))
+                state.active_assignments(self.me).filter(|(_, it)| state.saves_continuously(it))
             {
                 let disk = Incarnation { sandbox_id, generation: record.placement.generation };
                 let schedule = previous.remove(&disk).unwrap_or_default();

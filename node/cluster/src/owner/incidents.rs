@@ -68,7 +68,7 @@ impl Owner {
     fn due_for_incidents(&self, round: u64) -> Vec<(SandboxId, Placement)> {
         let now_ms = now_ms();
         self.region.read(|state| {
-            let due = state.assignments(self.me).filter(|(sandbox_id, record)| {
+            let due = state.active_assignments(self.me).filter(|(sandbox_id, record)| {
                 let used_ms = self.activity.last_ms(*sandbox_id).unwrap_or(0);
                 let active_ms =
                     used_ms.max(record.updated_at_ms).max(state.timelines.last_incident_ms(*sandbox_id));

@@ -125,7 +125,8 @@ impl LeaseController {
 
     async fn set_runner_lease(&self, ttl: Option<Duration>) -> Result<bool, RuntimeError> {
         let exempt = self.owner.region.read(|state| {
-            let exempt = state.assignments(self.owner.me).filter(|(_, record)| is_fencing_exempt(record));
+            let exempt =
+                state.active_assignments(self.owner.me).filter(|(_, record)| is_fencing_exempt(record));
             exempt
                 .map(|(sandbox_id, record)| Incarnation {
                     sandbox_id,

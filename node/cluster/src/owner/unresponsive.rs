@@ -33,7 +33,7 @@ impl Owner {
     async fn record_unresponsive(&self) {
         let unresponsive = self.runner.unresponsive();
         let commands: Vec<RegionCommand> = self.region.read(|state| {
-            let outdated = state.assignments(self.me).filter_map(|(sandbox_id, record)| {
+            let outdated = state.active_assignments(self.me).filter_map(|(sandbox_id, record)| {
                 let (placement, desired_version) = (record.placement, record.desired_version);
                 let is_running = record.phase == Phase::Running && record.desired == Desired::Running;
                 let is_unresponsive = is_running

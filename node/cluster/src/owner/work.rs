@@ -34,7 +34,7 @@ impl Owner {
     pub(super) async fn record_work(&self, previous: &HostSamples) -> HostSamples {
         let running: Vec<(Incarnation, Isolation)> = self.region.read(|state| {
             let watched = state
-                .assignments(self.me)
+                .active_assignments(self.me)
                 .filter(|(_, record)| record.phase == Phase::Running && pause_after_ms(record).is_some());
             let identify = |sandbox_id, Placement { generation, .. }| Incarnation { sandbox_id, generation };
             watched.map(|(id, record)| (identify(id, record.placement), record.isolation())).collect()

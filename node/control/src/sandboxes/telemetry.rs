@@ -95,7 +95,7 @@ impl Telemetry {
         let mut targets = BTreeMap::new();
         self.records.cluster.read(|cluster| {
             self.records.group.read(|region| {
-                for (sandbox_id, record) in region.assignments(self.me) {
+                for (sandbox_id, record) in region.active_assignments(self.me) {
                     if let Some(organization) = cluster.organizations.get(&record.organization_id)
                         && let Some(collector) = &organization.settings.collector
                         && let Some(facts) =

@@ -47,7 +47,7 @@ impl RegionHandler {
     /// Returns this node's sandboxes that should be running or paused, but were stopped because of their mounts.
     fn left_behind(&self) -> Vec<SandboxId> {
         self.group.read(|state| {
-            let stopped = state.assignments(self.peers.me()).filter(|(_, record)| {
+            let stopped = state.active_assignments(self.peers.me()).filter(|(_, record)| {
                 record.phase == Phase::Stopped && matches!(record.desired, Desired::Running | Desired::Paused)
             });
             stopped.filter(|(id, record)| state.is_left_behind(*id, record)).map(|(id, _)| id).collect()

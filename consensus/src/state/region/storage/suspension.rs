@@ -25,6 +25,15 @@ impl SandboxRecord {
         matches!(self.desired, Desired::Running | Desired::Paused) && !self.is_suspended()
     }
 
+    /// Returns whether the sandbox has no processes on its node, and gets none without a request.
+    pub fn is_at_rest(&self) -> bool {
+        match self.phase {
+            Phase::Stopped => self.desired == Desired::Stopped,
+            Phase::Paused => self.is_suspended(),
+            _ => false,
+        }
+    }
+
     /// Returns the image from which any node can resume the sandbox's processes.
     pub fn replicated_memory(&self) -> Option<&ImageRef> {
         self.storage.suspension.as_ref()?.memory.as_ref()
