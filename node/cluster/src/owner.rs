@@ -14,6 +14,7 @@ mod disk_pressure;
 pub mod disk_saver;
 pub mod egress_policies;
 pub mod egress_proxy;
+mod eviction;
 mod idle;
 pub mod incidents;
 pub mod lease;

@@ -34,6 +34,8 @@ pub struct Assignment {
     pub resizing: bool,
     /// The memory image to resume from, taken on the previous node or from the parent of a fork.
     pub memory: Option<ImageRef>,
+    /// Whether the sandbox is missing on purpose. It is created when it must run, or for a capture.
+    pub is_evicted: bool,
     /// Whether the sandbox keeps running and serving while this node is fenced.
     pub is_fence_exempt: bool,
     pub origin: Origin,

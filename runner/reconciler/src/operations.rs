@@ -92,9 +92,15 @@ impl Operations {
         match operation {
             Operation::Provide(spec) => Ok(self.ensure_image(&spec.image).await?),
             Operation::Create(spec) => self.create(incarnation, &spec).await,
-            Operation::Recall { spec, memory } => {
+            Operation::Recall { spec, memory, is_evicted: false } => {
                 self.create(incarnation, &spec).await?;
-                self.restore_memory(incarnation, &memory).await
+                self.restore_memory(incarnation, &memory).await.map_err(|error| match error {
+                    RuntimeError::MemoryLost(reason) => OperationError::MemoryLost(reason),
+                    error => OperationError::MemoryLost(error.to_string()),
+                })
+            }
+            Operation::Recall { spec, memory, is_evicted: true } => {
+                self.recall_evicted(incarnation, &spec, &memory).await
             }
             Operation::Start(spec) => self.start(incarnation, spec).await,
             Operation::Adopt(spec) => {
@@ -169,21 +175,31 @@ impl Operations {
         Ok(())
     }
 
-    async fn restore_memory(
+    /// Leaves no sandbox without its memory, which a later start would mistake for a stopped one.
+    async fn recall_evicted(
         &self,
         incarnation: Incarnation,
+        spec: &RunnerSpec,
         memory: &ImageRef,
     ) -> Result<(), OperationError> {
+        // An earlier attempt may have been interrupted.
+        self.remove(incarnation).await?;
+        self.create(incarnation, spec).await?;
+        let restored = self.restore_memory(incarnation, memory).await;
+        if !matches!(restored, Ok(()) | Err(RuntimeError::MemoryLost(_))) {
+            self.remove(incarnation).await?;
+        }
+        Ok(restored?)
+    }
+
+    async fn restore_memory(&self, incarnation: Incarnation, memory: &ImageRef) -> Result<(), RuntimeError> {
         let mut attempts = 1;
         loop {
             let restored =
                 memory_image::restore(&*self.runtime, &*self.images, &self.mounts, incarnation, memory).await;
             match restored {
-                Ok(()) => return Ok(()),
-                Err(RuntimeError::MemoryLost(reason)) => return Err(OperationError::MemoryLost(reason)),
-                Err(error) if attempts == MAX_RESTORE_ATTEMPTS => {
-                    return Err(OperationError::MemoryLost(error.to_string()));
-                }
+                Ok(()) | Err(RuntimeError::MemoryLost(_)) => return restored,
+                Err(_) if attempts == MAX_RESTORE_ATTEMPTS => return restored,
                 Err(error) => tracing::warn!(%error, "cannot restore the sandbox's memory; retrying"),
             }
             attempts += 1;

@@ -499,12 +499,20 @@ impl Reconciler {
             Err(OperationError::Shortage(reason)) => {
                 slot.on_shortage(running.kind, desired_version, &reason, now);
             }
+            // The disk is probably full, and the node is evicting other sandboxes.
+            Err(OperationError::Transient(reason))
+                if slot.was_evicted && matches!(running.kind, Kind::Provide | Kind::Create) =>
+            {
+                slot.on_shortage(running.kind, desired_version, &reason, now);
+            }
             Err(OperationError::Transient(reason) | OperationError::Unreadable(reason)) => {
                 slot.on_transient_failure(running.kind, desired_version, &reason, now);
             }
         }
-        if let Some(slot) = self.slots.get_mut(&incarnation) {
-            slot.pass_failure_to_capture(running.kind, assignment.map(|(desired, _)| desired));
+        if self.assignment_of(incarnation).is_some_and(capturing::may_stay_absent)
+            && let Some(slot) = self.slots.get_mut(&incarnation)
+        {
+            slot.pass_failure_to_capture(running.kind);
         }
         if running.overlapped_fence
             && let Some(slot) = self.slots.get_mut(&incarnation)

@@ -87,6 +87,7 @@ impl Harness {
             checkpoint: None,
             resizing: false,
             memory: None,
+            is_evicted: false,
             is_fence_exempt: false,
             origin: Origin::Requested,
         };

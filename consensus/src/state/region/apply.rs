@@ -96,6 +96,9 @@ impl RegionState {
             ReportSuspended { sandbox_id, placement, desired_version, memory, now_ms } => {
                 self.report_suspended(sandbox_id, placement, desired_version, memory, now_ms)
             }
+            Evict { sandbox_id, placement, desired_version, image } => {
+                self.evict(sandbox_id, placement, desired_version, &image)
+            }
             ResumeOn { sandbox_id, placement, now_ms } => self.resume_on(sandbox_id, placement, now_ms),
             ReportAhead { sandbox_id, placement, is_ahead } => {
                 self.report_ahead(sandbox_id, placement, is_ahead)
@@ -282,6 +285,7 @@ impl RegionState {
         let node_id = record.placement.node_id;
         let observed = self.timelines.observe(&record);
         change(&mut record);
+        record.expire_eviction();
         record.expire_suspension();
         self.track_node_isolation(&mut record, node_id, &phase);
         if !was_running && record.desired == Desired::Running {

@@ -240,6 +240,14 @@ pub enum RegionCommand {
         placement: Placement,
         now_ms: u64,
     },
+    /// Lets the owner remove a paused or stopped sandbox whose restore point is `image`, until it is needed again. Requires
+    /// [`ClusterState::is_upgraded`](crate::state::cluster::ClusterState::is_upgraded).
+    Evict {
+        sandbox_id: SandboxId,
+        placement: Placement,
+        desired_version: u64,
+        image: ImageRef,
+    },
     /// Records whether the sandbox's daemon has stopped responding.
     ReportUnresponsive {
         sandbox_id: SandboxId,

@@ -122,6 +122,7 @@ impl SandboxRecord {
             // Valid for one placement.
             frozen_at: _,
             ahead_at: _,
+            evicted_at: _,
         } = storage;
 
         match successor {

@@ -95,6 +95,8 @@ pub struct Storage {
     pub memory: Option<ImageRef>,
     /// Set while the sandbox's memory is on disk.
     pub suspension: Option<Suspension>,
+    /// The placement that an eviction has created. See [`SandboxRecord::is_evicted`].
+    pub evicted_at: Option<Placement>,
     /// Pending requests to save the disk as an image, by sequence number.
     pub captures: BTreeMap<u64, CapturePurpose>,
     /// The number of captures requested so far.

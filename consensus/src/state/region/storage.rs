@@ -2,6 +2,7 @@
 
 pub(super) mod bucket;
 pub(super) mod capture;
+pub(super) mod eviction;
 pub(super) mod failover;
 pub(super) mod fork_batch;
 pub(super) mod history;

@@ -239,7 +239,8 @@ impl Owner {
             }),
             checkpoint: self.checkpoint_policy(sandbox_id, record),
             resizing: record.resize.previous.is_some(),
-            memory: record.storage.memory.clone(),
+            memory: record.memory_to_resume().cloned(),
+            is_evicted: record.is_evicted(),
             is_fence_exempt: is_fencing_exempt(record),
             origin: match record.origin.warm {
                 Some(Warm { claim_id: Some(_), .. }) => Origin::Claimed,

@@ -37,7 +37,7 @@ pub struct Captures {
     cluster: ClusterGroup,
     region: RegionGroup,
     replicator: Replicator,
-    store: Store,
+    pub(super) store: Store,
     /// Whether a bucket receives each restore point that is recorded.
     has_bucket: bool,
     diff_marks: Arc<DiffMarks>,

@@ -190,6 +190,13 @@ impl DiskSaver {
                 (Ok(Scheduled::NoDisk), Phase::Failed { reason }) => {
                     return Err(Cause::Failed(reason.clone()));
                 }
+                // The leader replaces the lost replica.
+                (Ok(Scheduled::NoDisk), _)
+                    if purpose != Purpose::Diff && self.is_unreplicated_in_store(&record) =>
+                {
+                    sleep(REACH_DELAY).await;
+                    continue;
+                }
                 (Ok(Scheduled::Unchanged | Scheduled::NoDisk | Scheduled::Unsupported), _) => return Ok(()),
                 (Err(RequestError::Unreached(_)), _) if began.elapsed() < REACH_TIMEOUT => {
                     sleep(REACH_DELAY).await;
@@ -205,6 +212,10 @@ impl DiskSaver {
                 return Ok(());
             }
         }
+    }
+
+    fn is_unreplicated_in_store(&self, record: &SandboxRecord) -> bool {
+        record.is_evicted() && record.restore_point().is_some_and(|last| !self.live_nodes().is_saved(last))
     }
 
     /// Repeats a request for a restore point, because the owner forgets it if its node process restarts. The responses

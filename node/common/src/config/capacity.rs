@@ -14,6 +14,7 @@ const SLOTS_PER_UID_BLOCK: u32 = 1024;
 const CPU_OVERCOMMIT: u32 = 256;
 const MEMORY_OVERCOMMIT: u32 = 32;
 const DISK_OVERCOMMIT: u32 = 16;
+const EVICT_ABOVE_PERCENT: u8 = 85;
 
 /// The total resources that this node offers to sandboxes. The defaults overcommit the machine for mostly idle
 /// sandboxes; lower them for busy ones. The runner also rejects new sandboxes when the host is low on memory or disk
@@ -27,6 +28,8 @@ pub struct Capacity {
     pub memory_gib: Option<u32>,
     /// Disk space in GiB. Disks are sparse, so the default is 16 × the free space in `data_dir`, and at least 100.
     pub disk_gib: Option<u32>,
+    /// While the disk of `runtime.state_dir` is fuller than this, idle sandboxes are [evicted](../operate/sizing.md#idle-sandboxes). Default: 85.
+    pub evict_above_percent: Option<u8>,
     /// The maximum number of sandboxes that run or are frozen in memory, and of volumes. Default: 1000.
     pub sandboxes_max: Option<u32>,
     /// How many starts, stops, deletes and saves run at once. Default: one per CPU, from 16 to 128, and at least 4 × `concurrent_saves`.
@@ -84,6 +87,19 @@ impl Config {
                 .map_or(u64::MAX, |disk| disk.f_blocks.saturating_mul(disk.f_frsize) / 5)
         };
         self.runtime.layers_budget_gib.map_or_else(fifth, |gib| u64::from(gib) << 30)
+    }
+
+    /// Returns a function that tells whether the sandboxes' disk is above [`Capacity::evict_above_percent`].
+    pub fn disk_filling_check(&self) -> Box<dyn Fn() -> bool + Send + Sync> {
+        let percent = u64::from(self.capacity.evict_above_percent.unwrap_or(EVICT_ABOVE_PERCENT));
+        let state_dir = self.state_dir();
+        Box::new(move || {
+            fs_stats(&state_dir).is_some_and(|disk| {
+                // As in `df`, the blocks that are reserved for root do not count.
+                let used = disk.f_blocks.saturating_sub(disk.f_bfree);
+                used.saturating_mul(100) > used.saturating_add(disk.f_bavail).saturating_mul(percent)
+            })
+        })
     }
 
     /// Returns the free space on the file system of `data_dir`, which need not exist yet.

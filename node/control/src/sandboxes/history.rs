@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use atoll_api::access::Caller;
-use atoll_api::ids::{CheckpointId, Generation, NodeId, SandboxId};
+use atoll_api::ids::{CheckpointId, NodeId, SandboxId};
 use atoll_api::sandbox::{Phase, Placement};
 use atoll_cluster::owner::checkpoint_size::HistoryMeter;
 use atoll_common::clock::now_ms;
@@ -111,9 +111,15 @@ impl RegionHandler {
         }
         let view = self.follow_volumes(caller, view).await?;
         let (sandbox_id, record) = (view.sandbox_id, &view.record);
-        let generation = Generation(record.placement.generation.0.saturating_add(1));
         let target = self.rollback_node(sandbox_id, record)?;
         let holders = self.prepare_rollback(target.unwrap_or(self.peers.me()), record, &entry).await?;
+        // The owner may have evicted the sandbox in the meantime.
+        let evicted_at = self.group.read(|state| {
+            let current = state.sandboxes.get(&sandbox_id)?;
+            (current.is_evicted() && current.desired_version == record.desired_version)
+                .then_some(current.placement)
+        });
+        let generation = evicted_at.unwrap_or(record.placement).generation.next();
         let with_memory = memory.unwrap_or(!record.writes_outside_its_disk());
         let roll_back = |node_id| {
             let placement = Placement { node_id, generation };

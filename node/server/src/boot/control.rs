@@ -287,6 +287,7 @@ impl Control {
         tasks.spawn(owner.clone().keep_deferred_history(cancel.clone()));
         tasks.spawn(owner.clone().keep_superseded_disks(cancel.clone()));
         tasks.spawn(owner.clone().report_suspensions(cancel.clone()));
+        tasks.spawn(owner.clone().evict_idle_sandboxes(config.disk_filling_check(), cancel.clone()));
         tasks.spawn(owner.clone().report_disk_pressure(cancel.clone()));
         tasks.spawn(owner.clone().report_unresponsive(cancel.clone()));
         tasks.spawn(owner.clone().collect_incidents(cancel.clone()));

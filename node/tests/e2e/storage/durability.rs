@@ -48,6 +48,10 @@ pub fn tests() -> Vec<Trial> {
             "a_paused_sandbox_resumes_anywhere_with_its_processes",
             workspaces::resume_anywhere,
         ),
+        test(Suite::Default, "evicted_sandboxes_start_as_they_were_left", workspaces::eviction),
+        test(Suite::Faults, "operations_on_evicted_sandboxes_match_the_model", || {
+            model::run(Setup::Evicting, 2, 120)
+        }),
         test(Suite::Default, "random_operations_match_the_model", || model::run(Setup::Gvisor, 1, 34)),
         test(Suite::Faults, "a_thousand_operations_on_gvisor_match_the_model", || {
             model::run(Setup::Gvisor, 4, 1000)

@@ -15,7 +15,7 @@ use super::{
     ATTEMPTS_MAX, Action, BACKOFF_MIN, CAPTURE_REQUEST_TIMEOUT, Container, DISK_GONE, Goal, Kind, Operation,
     OperationError, OperationId, Quiesce, REPORT_RETRY_INTERVAL, Reconciler, Slot, backoff,
 };
-use crate::assignment::{CaptureRequest, Captured, Report, ReportKind};
+use crate::assignment::{Assignment, CaptureRequest, Captured, Report, ReportKind};
 
 /// The state of one sandbox's captures.
 #[derive(Debug, Default)]
@@ -104,10 +104,9 @@ impl Slot {
             && self.capturing.outstanding().is_some_and(|pending| pending.request.last.is_none())
     }
 
-    /// Fails the capture instead of the sandbox, if a stopped sandbox's disk could not be created for that capture.
-    pub(super) fn pass_failure_to_capture(&mut self, kind: Kind, desired: Option<Desired>) {
+    /// Fails the capture instead of the sandbox, if the sandbox could not be created for that capture.
+    pub(super) fn pass_failure_to_capture(&mut self, kind: Kind) {
         if matches!(kind, Kind::Provide | Kind::Create)
-            && desired.is_some_and(is_stopped)
             && self.capturing.outstanding().is_some()
             && let Some(failure) = self.failure.take()
         {
@@ -117,8 +116,13 @@ impl Slot {
     }
 }
 
-fn is_stopped(desired: Desired) -> bool {
-    matches!(desired, Desired::Stopped | Desired::Archived)
+/// Returns whether only a capture would create the sandbox.
+pub(super) fn may_stay_absent(assignment: &Assignment) -> bool {
+    match assignment.desired {
+        Desired::Stopped | Desired::Archived => true,
+        Desired::Paused => assignment.is_evicted,
+        Desired::Running | Desired::Deleted => false,
+    }
 }
 
 impl Reconciler {
@@ -195,7 +199,7 @@ impl Reconciler {
                 .pending
                 .as_ref()
                 .is_some_and(|pending| now >= pending.since + CAPTURE_REQUEST_TIMEOUT);
-            let gets_disk = slot.needs_disk_for_capture() && is_stopped(assignment.desired);
+            let gets_disk = slot.needs_disk_for_capture() && may_stay_absent(assignment);
             if idle && slot.container == Container::Absent && !gets_disk {
                 slot.capturing.fail(DISK_GONE);
             } else if idle && timed_out {

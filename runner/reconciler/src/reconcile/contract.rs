@@ -159,6 +159,8 @@ pub enum Operation {
     Recall {
         spec: Arc<RunnerSpec>,
         memory: ImageRef,
+        /// Whether a fault of the node fails the operation, instead of giving up the memory.
+        is_evicted: bool,
     },
     /// Start the sandbox with a new secret, and wait for the daemon's hello.
     Start(Arc<RunnerSpec>),

@@ -22,7 +22,8 @@
 //! - SetEgress precedes a start or resume, and runs when the egress rules of a serving sandbox change.
 //! - Resize comes next if the resources have changed and the sandbox is stopped, serving or frozen, unless it
 //!   must first be paused, stopped or removed. See `reconcile/resizing.rs`.
-//! - A paused sandbox that arrives from another node is created with its memory, which leaves it frozen.
+//! - A paused sandbox that arrives from another node is created with its memory, which leaves it frozen. An
+//!   evicted one stays absent, unless a capture needs it.
 //! - A sandbox that cannot resume from its memory is cold-started, and this is reported.
 //! - A sandbox claimed from a warm pool is unreachable until it receives its user and environment (Identify).
 //!   A sandbox whose secrets or services have changed also receives them, but keeps serving.
@@ -120,6 +121,7 @@ impl Reconciler {
     ) {
         let spec = self.assignment_of(incarnation).map(|assignment| assignment.spec.clone());
         let memory = self.assignment_of(incarnation).and_then(|assignment| assignment.memory.clone());
+        let is_evicted = self.assignment_of(incarnation).is_some_and(|assignment| assignment.is_evicted);
         let slot = self.slots.get_mut(&incarnation).expect("due operations have a slot");
         // Do not retry a memory restore that has already failed.
         let memory = memory.filter(|_| slot.cold_start_reason.is_none());
@@ -131,7 +133,7 @@ impl Reconciler {
         let operation = match (kind, spec) {
             (Kind::Provide, Some(spec)) => Operation::Provide(spec),
             (Kind::Create, Some(spec)) => match memory {
-                Some(memory) => Operation::Recall { spec, memory },
+                Some(memory) => Operation::Recall { spec, memory, is_evicted },
                 None => Operation::Create(spec),
             },
             (Kind::Start, Some(spec)) => Operation::Start(spec),
@@ -243,12 +245,18 @@ impl Reconciler {
         now: Option<Instant>,
     ) -> Option<Kind> {
         let copy = || slot.capturing.due().or_else(|| slot.checkpointing.due(now?));
-        let has_memory_image = || self.assignment_of(incarnation).is_some_and(|it| it.memory.is_some());
+        let needs_memory_image = |assignment: &Assignment| {
+            assignment.memory.is_some() && (!assignment.is_evicted || slot.needs_disk_for_capture())
+        };
         let kind = match (slot.container, self.goal(incarnation, slot)) {
             (_, Goal::AsIs) => return None,
             (Container::Absent, Goal::Gone | Goal::Archived) => return None,
             (Container::Absent, Goal::Down) if !slot.needs_disk_for_capture() => return None,
-            (Container::Absent, Goal::Frozen) if !has_memory_image() => return None,
+            (Container::Absent, Goal::Frozen)
+                if !self.assignment_of(incarnation).is_some_and(needs_memory_image) =>
+            {
+                return None;
+            }
             (Container::Stopped, Goal::Down | Goal::Frozen) => slot.resizing.due().or_else(copy)?,
             (_, Goal::Gone | Goal::Archived) => Kind::Remove,
             (Container::Absent, _) if slot.image == ImageStatus::Missing => Kind::Provide,
@@ -338,7 +346,8 @@ impl Reconciler {
             }
             // The identity was sent by an earlier process, and the secrets, CA or services may have changed since.
             None => {
-                !assignment.spec.secrets.is_empty()
+                slot.was_evicted
+                    || !assignment.spec.secrets.is_empty()
                     || !assignment.spec.services.is_unused()
                     || assignment.spec.egress.interception.is_some()
             }

@@ -127,6 +127,9 @@ impl Reconciler {
             (Desired::Running, Container::Unverified) if was_frozen => Phase::Resuming,
             (Desired::Running, _) => Phase::Starting,
             (Desired::Paused, Container::Frozen) if !busy => Phase::Paused,
+            (Desired::Paused, Container::Absent) if assignment.is_evicted && assignment.memory.is_some() => {
+                Phase::Paused
+            }
             // It is arriving from another node. Any report would release its memory image.
             (Desired::Paused, Container::Absent) if assignment.memory.is_some() => assignment.phase.clone(),
             (Desired::Paused, Container::Absent | Container::Stopped) => {

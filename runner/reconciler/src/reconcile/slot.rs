@@ -55,6 +55,8 @@ pub(super) struct Slot {
     pub(super) resizing: ResizeState,
     /// The user and environment that the daemon received last, or `None` if they are unknown.
     pub(super) identity: Option<Identity>,
+    /// Whether the daemon may come from a memory image that is older than the latest change of the identity.
+    pub(super) was_evicted: bool,
     /// Why the sandbox was cold-started instead of resumed. Cleared when the desired state changes.
     pub(super) cold_start_reason: Option<(TerminationReason, String)>,
     /// Why the pause did not release the memory. Cleared when the desired state changes.
@@ -203,6 +205,7 @@ impl Slot {
             checkpointing: CheckpointSchedule::default(),
             resizing: ResizeState::default(),
             identity: None,
+            was_evicted: false,
             cold_start_reason: None,
             memory_kept_reason: None,
             found: None,
@@ -223,7 +226,11 @@ impl Slot {
     pub(super) fn missing_at_start(assignment: &Assignment, now: Instant) -> Slot {
         let mut slot = Slot::new(Container::Absent, Ownership::Assigned, now);
         slot.desired_version = Some(assignment.desired_version);
-        slot.may_have_lost_disk = !matches!(assignment.phase, Phase::Pending | Phase::Starting);
+        if assignment.is_evicted && !matches!(assignment.phase, Phase::Failed { .. }) {
+            return slot;
+        }
+        slot.may_have_lost_disk =
+            !assignment.is_evicted && !matches!(assignment.phase, Phase::Pending | Phase::Starting);
         match &assignment.phase {
             Phase::Running
             | Phase::Stopping
@@ -262,7 +269,13 @@ impl Slot {
             self.cold_start_reason = None;
             self.memory_kept_reason = None;
         }
+        self.was_evicted |= assignment.is_evicted;
         let Some(FoundState::Stopped { exit_code }) = self.found.take() else { return };
+        // Its creation was interrupted before it had its memory.
+        if assignment.is_evicted && assignment.memory.is_some() {
+            self.container = Container::Absent;
+            return;
+        }
         let did_run = matches!(assignment.phase, Phase::Running | Phase::Paused | Phase::Resuming);
         match (restarted, assignment.desired) {
             (Some(policy), Desired::Running)

@@ -102,6 +102,8 @@ pub(super) struct StoredRecord {
     is_unsaved: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     ahead_at: Option<Placement>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    evicted_at: Option<Placement>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     superseded: Vec<SupersededDisk>,
     #[serde(default, skip_serializing_if = "History::is_empty")]
@@ -143,6 +145,7 @@ impl From<SandboxRecord> for StoredRecord {
             failover: record.storage.failover,
             is_unsaved: record.storage.is_unsaved,
             ahead_at: record.storage.ahead_at,
+            evicted_at: record.storage.evicted_at,
             superseded: record.storage.superseded,
             history: record.storage.history,
             checkpoint_failure: record.storage.restore_point_failure,
@@ -218,6 +221,7 @@ impl From<StoredRecord> for SandboxRecord {
                 failover: stored.failover,
                 is_unsaved: stored.is_unsaved,
                 ahead_at: stored.ahead_at,
+                evicted_at: stored.evicted_at,
                 superseded: stored.superseded,
                 history: stored.history,
                 restore_point_failure: stored.checkpoint_failure,

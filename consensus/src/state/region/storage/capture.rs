@@ -368,6 +368,9 @@ impl RegionState {
         self.reported_record(sandbox_id, placement)?;
         match (kind, report) {
             (CaptureKind::Requested(last), report) => {
+                if matches!(report.outcome, CaptureOutcome::Taken(_)) {
+                    self.update_record(sandbox_id, |record| record.storage.evicted_at = None);
+                }
                 self.complete_captures(sandbox_id, |number, _| number <= last, &report, now_ms);
             }
             (CaptureKind::RestorePoint, report) => match report.outcome {

@@ -493,7 +493,7 @@ impl RegionState {
         let record = self.live_record(sandbox_id)?;
         let HistoryEntry { disk, memory, .. } =
             record.storage.history.get(id).cloned().ok_or(RegionRejection::CheckpointUnknown)?;
-        if record.placement == placement && record.image() == Some(&disk.image) {
+        if record.placement == placement && record.image() == Some(&disk.image) && !record.is_evicted() {
             return Ok(());
         }
         if record.spec.link.is_some() || self.linked_to(sandbox_id).next().is_some() {

@@ -54,7 +54,12 @@ impl SandboxRecord {
 
     /// A start keeps the suspension until the sandbox runs, because its owner may be down already.
     pub(crate) fn expire_suspension(&mut self) {
-        let has_ended = matches!(self.phase, Phase::Running | Phase::Stopped | Phase::Failed { .. });
+        let has_ended = match self.phase {
+            Phase::Running | Phase::Stopped => true,
+            // The disk may have been too full to create the sandbox, and the next start can still resume it.
+            Phase::Failed { .. } => !self.is_evicted(),
+            _ => false,
+        };
         if has_ended || !matches!(self.desired, Desired::Paused | Desired::Running) {
             self.storage.suspension = None;
         }
@@ -276,6 +281,43 @@ mod tests {
             (moved.record(1).desired, &moved.record(1).storage.memory),
             (Desired::Running, &Some(MEMORY.into()))
         );
+    }
+
+    fn evict(world: &World) -> RegionCommand {
+        let SandboxRecord { placement, desired_version, .. } = *world.record(1);
+        RegionCommand::Evict { sandbox_id: sandbox_id(1), placement, desired_version, image: "paused".into() }
+    }
+
+    #[test]
+    fn an_evicted_sandbox_keeps_its_memory_until_it_runs() {
+        let mut world = suspended();
+        let updated_at_ms = world.record(1).updated_at_ms;
+
+        world.accept(evict(&world));
+
+        let record = world.record(1);
+        assert_eq!((record.placement, &record.phase), (at(1, 2), &Phase::Paused));
+        assert_eq!(record.updated_at_ms, updated_at_ms);
+        for phase in [Phase::Starting, Phase::Failed { reason: "the disk is full".into() }, Phase::Running] {
+            world.accept(world.set_desired(1, Desired::Running));
+            assert_eq!(world.record(1).memory_to_resume(), Some(&MEMORY.into()), "{phase:?}");
+            world.accept(world.report(1, phase));
+        }
+        assert_eq!((world.record(1).is_evicted(), world.record(1).memory_to_resume()), (false, None));
+    }
+
+    #[test]
+    fn a_start_or_a_newer_restore_point_cancels_an_eviction() {
+        let (mut started, mut saved) = (suspended(), suspended());
+        let eviction = evict(&started);
+        started.accept(started.set_desired(1, Desired::Running));
+        save(&mut saved, "newer", 2);
+
+        for world in [&mut started, &mut saved] {
+            world.state.apply(eviction.clone());
+
+            assert_eq!(world.record(1).placement, at(1, 1));
+        }
     }
 
     #[test]

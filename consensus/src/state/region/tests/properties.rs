@@ -139,6 +139,9 @@ fn any_command() -> impl Strategy<Value = RegionCommand> {
             .prop_map(|(sandbox_id, placement, now_ms)| FailOver { sandbox_id, placement, now_ms }),
         2 => (a_sandbox(), a_placement(), a_time())
             .prop_map(|(sandbox_id, placement, now_ms)| ResumeOn { sandbox_id, placement, now_ms }),
+        2 => (a_sandbox(), a_placement(), 0..4u64).prop_map(|(sandbox_id, placement, desired_version)| {
+            Evict { sandbox_id, placement, desired_version, image: "other".into() }
+        }),
         2 => (a_sandbox(), a_placement(), 0..4u64, a_time()).prop_map(|(sandbox_id, placement, desired_version, now_ms)| {
             ReportSuspended { sandbox_id, placement, desired_version, memory: Some("memory".into()), now_ms }
         }),
@@ -327,6 +330,14 @@ impl Step {
                 if let Some(record) = state.sandboxes.get(sandbox_id) {
                     *placement = record.placement;
                     *desired_version = record.desired_version;
+                }
+            }
+            RegionCommand::Evict { sandbox_id, placement, desired_version, image } => {
+                if let Some(record) = state.sandboxes.get(sandbox_id)
+                    && let Some(last) = record.restore_point()
+                {
+                    (*placement, *desired_version) = (record.placement, record.desired_version);
+                    image.clone_from(&last.image);
                 }
             }
             RegionCommand::ReportDeleted { sandbox_id, placement, .. }

@@ -22,7 +22,8 @@ use crate::host::config_file;
 use crate::host::host_ranges::HostRanges;
 
 /// The settings that nodes take from the environment of `atoll dev`.
-const FORWARDED_SETTINGS: [&str; 9] = [
+const FORWARDED_SETTINGS: [&str; 10] = [
+    "ATOLL_CAPACITY_EVICT_ABOVE_PERCENT",
     "ATOLL_LINUX_VM_CLASS",
     "ATOLL_RUNTIME_BLOB_PRUNE_INTERVAL_S",
     "ATOLL_RUNTIME_IMAGE_READ_TIMEOUT_S",

@@ -82,7 +82,9 @@ impl Mover {
         let (mut moves, mut sends) = (Vec::new(), Vec::new());
         for (sandbox_id, record) in &plan.members {
             let handover = self.freeze(plan, *sandbox_id, record).await?;
-            sends.extend(handover.memory.clone().map(|image| self.send(to, image)));
+            // The target fetches the replicated memory of an evicted sandbox itself.
+            let memory = handover.memory.clone().filter(|_| !record.is_evicted());
+            sends.extend(memory.map(|image| self.send(to, image)));
             sends.extend(handover.disk.clone().map(|(image, _)| self.send(to, image)));
             let moved = handover.into_move(*sandbox_id, record, to, now_ms());
             moves.push(moved.ok_or("it has no restore point; the Docker runtime does not take any")?);
@@ -104,6 +106,9 @@ impl Mover {
         sandbox_id: SandboxId,
         record: &SandboxRecord,
     ) -> Result<Handover, String> {
+        if record.is_evicted() {
+            return Ok(Handover { disk: None, memory: record.replicated_memory().cloned() });
+        }
         let policy = self
             .owner
             .checkpoint_policy(sandbox_id, record)
@@ -131,7 +136,8 @@ impl Mover {
         let mut has_resumed = false;
         for &(sandbox_id, ref record) in group.iter().rev() {
             let placement = self.owner.region.read(|state| Some(state.sandboxes.get(&sandbox_id)?.placement));
-            if placement == Some(record.placement) {
+            // An eviction changes the generation.
+            if placement.is_some_and(|placement| placement.node_id == record.placement.node_id) {
                 self.owner
                     .runner
                     .cancel_release(Incarnation { sandbox_id, generation: record.placement.generation })

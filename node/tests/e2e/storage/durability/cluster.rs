@@ -17,6 +17,8 @@ pub struct Cluster {
     pub nodes: Vec<Node>,
     pub world: World,
     joins: usize,
+    /// The environment of the initial nodes, which they keep when they restart.
+    variables: Vec<(&'static str, String)>,
 }
 
 pub struct Node {
@@ -49,6 +51,15 @@ impl Cluster {
         Cluster::new(DevCluster::start(&binary(), Runtime::Gvisor, nodes, "eu").unwrap())
     }
 
+    /// Starts nodes that consider their disk full enough to evict every idle sandbox.
+    pub fn start_evicting(nodes: usize) -> Cluster {
+        let variables = vec![("ATOLL_CAPACITY_EVICT_ABOVE_PERCENT", "0".to_owned())];
+        let dev = DevCluster::start_with(&binary(), Runtime::Gvisor, nodes, "eu", &variables).unwrap();
+        let mut cluster = Cluster::new(dev);
+        cluster.variables = variables;
+        cluster
+    }
+
     pub fn start_small_on_gvisor(nodes: usize, sandboxes_max: u32) -> Cluster {
         Cluster::new(DevCluster::start_small(&binary(), Runtime::Gvisor, nodes, sandboxes_max).unwrap())
     }
@@ -73,7 +84,7 @@ impl Cluster {
             http: node.http.clone(),
             process: Process::Dev(index),
         });
-        Cluster { nodes: nodes.collect(), world: World::new(dev), joins: 0 }
+        Cluster { nodes: nodes.collect(), world: World::new(dev), joins: 0, variables: Vec::new() }
     }
 
     pub fn request(&self, method: Method, path: &str) -> RequestBuilder {
@@ -149,6 +160,19 @@ impl Cluster {
     }
 
     /// Returns `None` if the node has left.
+    /// Waits until no runner of the initial nodes has the sandbox.
+    pub fn wait_for_eviction(&self, id: &str) {
+        self.world.eventually(TIMEOUT, || {
+            let dirs = self.nodes.iter().filter_map(|node| match node.process {
+                Process::Dev(index) => Some(self.world.cluster.runner_dir(index).join("embedded/sandboxes")),
+                Process::Extra(_) => None,
+            });
+            let entries = dirs.flat_map(|dir| std::fs::read_dir(dir).unwrap().flatten());
+            let left = entries.map(|entry| entry.path()).find(|path| path.to_string_lossy().contains(id));
+            (left.is_none(), left)
+        });
+    }
+
     pub fn node_name(&self, node_id: &Value) -> Option<String> {
         let status = self.get("/api/cluster");
         let node = status["nodes"].as_array().unwrap().iter().find(|node| node["id"] == *node_id)?;
@@ -215,7 +239,9 @@ impl Cluster {
 
     pub fn restart(&mut self, mut node: Node) {
         match &mut node.process {
-            Process::Dev(index) => self.world.cluster.restart(*index).unwrap(),
+            Process::Dev(index) => {
+                self.world.cluster.restart_with(*index, &binary(), &self.variables).unwrap()
+            }
             Process::Extra(extra) => extra.start().unwrap(),
         }
         self.admit(node);

@@ -40,10 +40,18 @@ pub enum Setup {
     Plain,
     /// Sandboxes run on gVisor. Adds processes, open files, settings and overlapping operations.
     Gvisor,
+    /// Like `Gvisor`, but paused and stopped sandboxes are evicted.
+    Evicting,
     /// Adds imported images, damaged replicas, a disk that fills up, and restores from a backup.
     Full,
     /// Sandboxes start from a lazily loaded snapshot and keep an automatic history.
     PulledWithHistory,
+}
+
+impl Setup {
+    fn is_gvisor(self) -> bool {
+        matches!(self, Setup::Gvisor | Setup::Evicting)
+    }
 }
 
 struct Sandbox {
@@ -154,6 +162,7 @@ impl Model {
         let cluster = match (setup, &disk) {
             (Setup::PulledWithHistory, _) => Cluster::start_with_separate_layers(3),
             (Setup::Gvisor, _) => Cluster::start_on_gvisor(3),
+            (Setup::Evicting, _) => Cluster::start_evicting(3),
             (_, Some(disk)) => Cluster::start_on(disk, 3),
             (_, None) => Cluster::start("eu,eu,eu"),
         };

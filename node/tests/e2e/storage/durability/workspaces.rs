@@ -1,5 +1,7 @@
 //! Sandboxes that pause while they are idle, and resume on any node with capacity.
 
+use std::collections::HashMap;
+
 use reqwest::Method;
 use serde_json::json;
 
@@ -68,8 +70,11 @@ pub fn resume_anywhere() {
     let owner = cluster.owner(&id).unwrap();
     assert_ne!(Some(&owner), cluster.owner(&others[0]).as_ref());
 
+    cluster.exec(&id, "head -c 30M /dev/urandom > /dev/shm/memory && md5sum /dev/shm/memory > sum");
+    let first = bytes_stored_by_pause(&cluster, &id, &owner);
     cluster.exec(&id, "echo kept > file");
-    cluster.act(&id, "pause");
+    let second = bytes_stored_by_pause(&cluster, &id, &owner);
+    assert!(first > 30 << 20 && second < first / 4, "{first} bytes, and then {second}");
     cluster.kill(&owner);
     cluster.world.eventually(TIMEOUT, || {
         let nodes = cluster.get("/api/cluster")["nodes"].take();
@@ -78,7 +83,40 @@ pub fn resume_anywhere() {
     assert_eq!(cluster.sandbox(&id)["state"], "paused");
     cluster.post(&format!("/e2b/sandboxes/{id}/connect"), json!({ "memory": true }));
     assert_eq!((count(&cluster, &id), cluster.exec(&id, "cat file")), (3, "kept\n".to_owned()));
+    cluster.exec(&id, "md5sum --check sum");
     assert!(cluster.sandbox(&id)["lastTermination"].is_null());
+}
+
+/// Pauses the sandbox, and returns the size of the blobs that this adds to its owner's store.
+fn bytes_stored_by_pause(cluster: &Cluster, id: &str, owner: &str) -> u64 {
+    let node = cluster.nodes.iter().find(|node| node.name == owner).unwrap();
+    let blobs = || {
+        let entries = std::fs::read_dir(node.data_dir.join("store/blobs/sha256")).unwrap().flatten();
+        entries.filter_map(|blob| Some((blob.file_name(), blob.metadata().ok()?.len())))
+    };
+    let before: HashMap<_, _> = blobs().collect();
+    cluster.act(id, "pause");
+    blobs().filter(|(name, _)| !before.contains_key(name)).map(|(_, bytes)| bytes).sum()
+}
+
+pub fn eviction() {
+    let cluster = Cluster::start_evicting(2);
+    let id = cluster.create(json!({ "public": true, "labels": { "atoll/wake-on-request": "true" } }));
+    start_counter(&cluster, &id);
+    cluster.exec(&id, "echo paused > file");
+
+    cluster.act(&id, "pause");
+    cluster.wait_for_eviction(&id);
+
+    assert_eq!(cluster.sandbox(&id)["state"], "paused");
+    assert_eq!((count(&cluster, &id), cluster.exec(&id, "cat file")), (1, "paused\n".to_owned()));
+    cluster.exec(&id, "echo stopped >> file");
+
+    cluster.act(&id, "stop");
+    cluster.wait_for_eviction(&id);
+
+    assert_eq!(cluster.sandbox(&id)["state"], "stopped");
+    assert_eq!(cluster.exec(&id, "cat file"), "paused\nstopped\n");
 }
 
 fn idle_policy(_: &Internet) {

@@ -297,6 +297,7 @@ fn restored_sandbox_is_created_after_runner_restart() {
         checkpoint: None,
         resizing: false,
         memory: None,
+        is_evicted: false,
         is_fence_exempt: false,
         origin: Origin::Requested,
     };

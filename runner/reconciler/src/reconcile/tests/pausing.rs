@@ -94,6 +94,70 @@ fn paused_sandbox_arrives_without_running() {
     assert_eq!(harness.reports().last(), Some(&ReportKind::Phase(Phase::Paused)));
 }
 
+/// Returns a node that has just started, and owns an evicted sandbox.
+fn evicted(desired: Desired, phase: Phase, found: Vec<Found>) -> Harness {
+    let mut earlier = Harness::new();
+    let mut assignment = earlier.assign(1, 1, desired, phase).assignments[&sandbox(1)].clone();
+    assignment.memory = (desired == Desired::Paused).then(|| "memory".into());
+    assignment.is_evicted = true;
+    let mut harness = Harness::with_existing(found);
+    harness.assignments.insert(sandbox(1), assignment);
+    harness.sync();
+    harness
+}
+
+#[test]
+fn evicted_sandbox_is_created_only_when_it_must_run() {
+    for (desired, phase, operation) in
+        [(Desired::Paused, Phase::Paused, "Recall g1"), (Desired::Stopped, Phase::Stopped, "Create g1")]
+    {
+        let mut harness = evicted(desired, Phase::Lost, Vec::new());
+        harness.advance(LIST_INTERVAL);
+        assert_eq!(
+            (harness.operations(), harness.reports().pop()),
+            (nothing(), Some(ReportKind::Phase(phase)))
+        );
+
+        assert_eq!(harness.set_desired(1, Desired::Running).operations(), [operation]);
+    }
+}
+
+#[test]
+fn evicted_sandbox_waits_for_disk_space_and_gets_its_current_identity() {
+    let mut harness = evicted(Desired::Paused, Phase::Paused, Vec::new());
+    harness.set_desired(1, Desired::Running);
+    for _ in 0..2 * ATTEMPTS_MAX {
+        harness.fails(1, OperationError::Transient("the disk is full".into())).operations();
+        harness.advance(BACKOFF_MIN);
+    }
+
+    harness.ok(1).ok(1).ok(1);
+
+    assert_eq!(harness.operations(), ["Recall g1", "Resume g1", "Adopt g1", "Identify g1"]);
+}
+
+#[test]
+fn half_created_evicted_sandbox_is_not_started_without_its_memory() {
+    let stopped = found(1, 1, FoundState::Stopped { exit_code: None });
+    let mut harness = evicted(Desired::Paused, Phase::Paused, vec![stopped]);
+
+    assert_eq!(harness.set_desired(1, Desired::Running).operations(), ["Recall g1"]);
+}
+
+#[test]
+fn evicted_sandbox_is_created_for_a_capture_and_stays_paused() {
+    let mut harness = evicted(Desired::Paused, Phase::Paused, Vec::new());
+
+    harness.request_capture(1, 1).fails(1, OperationError::Transient("the disk is full".into()));
+    assert_eq!(harness.operations(), ["Recall g1"]);
+    harness.advance(BACKOFF_MIN).ok(1);
+
+    assert_eq!(
+        (harness.operations(), harness.reports()),
+        (vec!["Recall g1".into(), "Capture g1".into()], vec![])
+    );
+}
+
 #[test]
 fn stop_or_delete_cancels_pause() {
     for desired in [Desired::Stopped, Desired::Deleted] {

@@ -7,7 +7,7 @@ use std::time::SystemTime;
 use rand::seq::{IndexedRandom, SliceRandom};
 use serde_json::json;
 
-use super::{Model, Sandbox, Save, Setup, VOLUME};
+use super::{Model, Sandbox, Save, VOLUME};
 use crate::storage::durability::cluster::TIMEOUT;
 
 /// Below the reserve for new sandboxes, and between that and the reserve for named checkpoints.
@@ -43,7 +43,7 @@ impl Model {
     /// Resumes the node's sandboxes first if necessary, because it does not leave with memory that cannot move.
     pub fn leave(&mut self, node: &str) {
         for index in self.sandboxes_on(node) {
-            if self.sandboxes[index].state == "paused" && self.setup != Setup::Gvisor {
+            if self.sandboxes[index].state == "paused" && !self.setup.is_gvisor() {
                 self.start_and_verify(index);
             }
         }

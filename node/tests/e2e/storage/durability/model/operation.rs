@@ -81,7 +81,7 @@ impl Operation {
         let mut faults = vec![Drain, JoinOrLeave, SaveAndKill, SaveAndKill];
         match setup {
             Setup::Plain => {}
-            Setup::Gvisor => faults.push(Overlap),
+            Setup::Gvisor | Setup::Evicting => faults.push(Overlap),
             Setup::Full => faults.extend([Import, DamageReplica, FillDisk]),
             Setup::PulledWithHistory => common.extend([AutomaticCheckpoint, Undo]),
         }

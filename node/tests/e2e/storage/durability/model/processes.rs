@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::sandboxes::MOUNT_PATH;
-use super::{Model, Sandbox, Setup};
+use super::{Model, Sandbox};
 
 #[derive(Debug, Clone, PartialEq)]
 pub enum Process {
@@ -25,7 +25,7 @@ const DESCRIBE: &str = "pid=$(pgrep -x sleep) || exit 0; pgrep -ax sleep; \
 impl Model {
     /// Checks the process of a running sandbox, and starts a new one if it has ended as expected.
     pub fn verify_process(&mut self, index: usize) {
-        if self.setup != Setup::Gvisor {
+        if !self.setup.is_gvisor() {
             return;
         }
         let Sandbox { id, process, has_volume, .. } = &mut self.sandboxes[index];
@@ -54,7 +54,7 @@ impl Model {
 
     pub fn has_replicated_memory(&self, index: usize) -> bool {
         let Sandbox { state, has_volume, .. } = &self.sandboxes[index];
-        self.setup == Setup::Gvisor && *state == "paused" && !has_volume
+        self.setup.is_gvisor() && *state == "paused" && !has_volume
     }
 
     /// Records that the sandbox's node is about to be killed.

@@ -4,7 +4,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::sandboxes::MOUNT_PATH;
-use super::{Contents, Model, Process, Save, Snapshot};
+use super::{Contents, Model, Process, Save, Setup, Snapshot};
 
 const MAX_SNAPSHOTS: usize = 6;
 const MAX_CHECKPOINTS: usize = 5;
@@ -68,6 +68,9 @@ impl Model {
             self.sandboxes[index].process = Process::Ended;
         }
         self.mark_saved(index);
+        if self.setup == Setup::Evicting && state != "started" && !self.sandboxes[index].has_volume {
+            self.cluster.wait_for_eviction(&id);
+        }
     }
 
     pub fn mark_saved(&mut self, index: usize) {
