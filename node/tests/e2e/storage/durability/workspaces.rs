@@ -1,7 +1,10 @@
 //! Sandboxes that pause while they are idle, and resume on any node with capacity.
 
 use std::collections::HashMap;
+use std::fs;
+use std::path::PathBuf;
 
+use atoll_testkit::manual;
 use reqwest::Method;
 use serde_json::json;
 
@@ -91,7 +94,7 @@ pub fn resume_anywhere() {
 fn bytes_stored_by_pause(cluster: &Cluster, id: &str, owner: &str) -> u64 {
     let node = cluster.nodes.iter().find(|node| node.name == owner).unwrap();
     let blobs = || {
-        let entries = std::fs::read_dir(node.data_dir.join("store/blobs/sha256")).unwrap().flatten();
+        let entries = fs::read_dir(node.data_dir.join("store/blobs/sha256")).unwrap().flatten();
         entries.filter_map(|blob| Some((blob.file_name(), blob.metadata().ok()?.len())))
     };
     let before: HashMap<_, _> = blobs().collect();
@@ -119,13 +122,27 @@ pub fn eviction() {
     assert_eq!(cluster.exec(&id, "cat file"), "paused\nstopped\n");
 }
 
-fn idle_policy(_: &Internet) {
+/// Starts the guide's worker, and returns the file that its queue serves.
+fn start_worker(cluster: &Cluster, id: &str, internet: &Internet) -> PathBuf {
+    let job = internet.path("mirror/job");
+    fs::create_dir(internet.path("mirror")).unwrap();
+    fs::write(&job, "echo done > result").unwrap();
+    let guide = manual::pages().into_iter().find(|page| page.path.ends_with("workspaces.md")).unwrap();
+    let worker = guide.examples().into_iter().find(|example| example.language == "sh").unwrap().code;
+    cluster.exec(id, &format!("cat > worker.sh <<'END'\n{worker}END"));
+    spawn(cluster, id, "env QUEUE_URL=http://203.0.113.10/mirror/job sh worker.sh");
+    cluster.exec(id, "until [ -s result ]; do sleep 0.1; done");
+    job
+}
+
+fn idle_policy(internet: &Internet) {
     let cluster = Cluster::start_on_gvisor(1);
     let [idle, computing, polling, holding] = [(); 4].map(|()| cluster.create(json!({ "public": true })));
     start_counter(&cluster, &idle);
+    cluster.exec(&idle, "touch -d '+2 seconds' /dev/shm/atoll-hold");
+    let job = start_worker(&cluster, &holding, internet);
     spawn(&cluster, &computing, "sha256sum /dev/zero");
     spawn(&cluster, &polling, "curl --rate 2/s -H x:$(printf %02000d 0) 'http://203.0.113.10/[1-9999]'");
-    cluster.exec(&holding, "touch -d '+10 minutes' /dev/shm/atoll-hold");
     for id in [&computing, &polling, &holding, &idle] {
         cluster.atoll(&["sandbox", "label", id, "atoll/pause-after-idle=10"]);
     }
@@ -139,8 +156,11 @@ fn idle_policy(_: &Internet) {
         });
     }
     cluster.atoll(&["sandbox", "delete", &computing, &polling]);
-    assert!(cluster.atoll(&["sandbox", "info", &holding]).0.contains("hold"));
-    cluster.exec(&holding, "touch -d '+2 seconds' /dev/shm/atoll-hold");
+    cluster.world.eventually(TIMEOUT, || {
+        let (info, _) = cluster.atoll(&["sandbox", "info", &holding]);
+        (info.contains("hold"), info)
+    });
+    fs::remove_file(job).unwrap();
 
     let mut counts: Vec<u32> = std::thread::scope(|scope| {
         let requests: Vec<_> =
