@@ -38,6 +38,8 @@ done
 
 # Property tests try the same cases in every run, unless another seed is given.
 export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
+# The SDKs are installed without bytecode. Unless Python caches it, every test script compiles its SDK again.
+unset PYTHONDONTWRITEBYTECODE
 
 # Each suite runs in a subshell, so that the variables of its fixtures do not reach the next one.
 install_fixtures() {
