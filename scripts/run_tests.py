@@ -62,6 +62,7 @@ LONGEST = [
     "atoll-node/e2e on_gvisor",
     "atoll-runner-tests/embedded",
     "atoll-daemon/toolbox",
+    "atoll-runtime/unit",
     "atoll-node/e2e",
 ]
 # These jobs mostly wait for one-minute timers. They share an extra slot, which opens once the busiest job is done.
