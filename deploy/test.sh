@@ -35,6 +35,9 @@ for name in "${@:-default}"; do
       ;;
   esac
 done
+# Clippy also compiles the tests of this tier, which saves a second pass over every crate. Its code is not optimized,
+# so the suites that make release builds cannot do the same.
+[ "${suites[*]}" != "lint slow default" ] || export RUSTC_WORKSPACE_WRAPPER=clippy-driver
 
 # Property tests try the same cases in every run, unless another seed is given.
 export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
@@ -68,9 +71,14 @@ results=$(mktemp -d)
 trap 'stop_build; rm -r "$results"' EXIT
 start_build build "${TEST_BUILD[@]}"
 timed fixtures install_fixtures
+exit_codes=()
+# Most linters use one core and need no build, so they run beside the compiler.
+if [ "${suites[0]}" = lint ]; then
+  timed lint run_suite lint
+  suites=("${suites[@]:1}")
+fi
 say "waiting for the compiler"
 timed "rest of the build" finish_build
-exit_codes=()
 for suite in "${suites[@]}"; do timed "$suite" run_suite "$suite"; done
 print_timings
 say summary

@@ -49,4 +49,9 @@ python3 -m sdk.generator --check
 node/dashboard/node_modules/.bin/eslint --config node/dashboard/eslint.config.js sdk/typescript/src
 
 say "cargo clippy"
-cargo clippy "${FAST_BUILD[@]}" --all-targets --quiet -- -D warnings
+if [ "${RUSTC_WORKSPACE_WRAPPER:-}" = clippy-driver ]; then
+  # deploy/test.sh compiles the tests with Clippy. Cargo waits for that build, and repeats its warnings.
+  if ! warnings=$(cargo build "${TEST_BUILD[@]}" --quiet 2>&1) || [ -n "$warnings" ]; then die "$warnings"; fi
+else
+  cargo clippy "${FAST_BUILD[@]}" --all-targets --quiet -- -D warnings
+fi
