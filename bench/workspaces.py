@@ -1,13 +1,16 @@
 #!/usr/bin/env python3
 """Measures workspaces that pause while they are idle, on three gVisor nodes on which 21 can run at once.
 
-sudo bench/workspaces.py target/release/atoll
+sudo PATH=$(deploy/gvisor.sh --cached):$PATH bench/workspaces.py target/release/atoll
 """
 
 import argparse
+import json
 import os
 import signal
 import statistics
+import subprocess
+import tempfile
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -18,18 +21,21 @@ from typing import Any
 from dev_cluster import Client, Cluster, start_cluster, wait_until
 
 NODES, SLOTS_PER_NODE, MEMORY_MIB, CONCURRENT_REQUESTS = 3, 7, 100, 50
-# Responds with the number of its requests, after it has checked a part of its memory.
+# Responds with the number of its requests, after it has checked a part of its memory and changed 1 % of the pages.
 SERVER = f"""
-import http.server, itertools, os
-memory, numbers = os.urandom({MEMORY_MIB} << 20), itertools.count(1)
+import http.server, itertools, os, random
+memory, numbers = bytearray(os.urandom({MEMORY_MIB} << 20)), itertools.count(1)
 sample = list(memory[::1 << 20])
 class Handler(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
         assert list(memory[::1 << 20]) == sample
+        pages = range(1, len(memory), 4096)
+        for offset in random.sample(pages, len(pages) // 100): memory[offset] ^= 1
         self.send_response(200); self.end_headers(); self.wfile.write(b"%d" % next(numbers))
 http.server.HTTPServer.request_queue_size = 64
 http.server.ThreadingHTTPServer(("127.0.0.1", 8000), Handler).serve_forever()
 """
+WAIT_FOR_SERVER = "until /bin/bash -c ': </dev/tcp/127.0.0.1/8000'; do /bin/sleep 0.1; done"
 
 
 class Workspace:
@@ -37,7 +43,7 @@ class Workspace:
         self.client, self.requests = client, 0
         self.sandbox = client.create(public=True, disk=1, labels={"atoll/pause-after-idle": "3600"})
         client.run(self.sandbox, f"setsid python3 -c '{SERVER}' </dev/null >/dev/null 2>&1 &")
-        client.run(self.sandbox, "until bash -c ': </dev/tcp/127.0.0.1/8000'; do sleep 0.1; done")
+        client.run(self.sandbox, WAIT_FOR_SERVER)
 
     def get(self) -> int:
         with closing(self.client.connect()) as connection:
@@ -63,7 +69,46 @@ def seconds(action: Callable[[], object]) -> float:
 
 
 def summary(times: list[float]) -> str:
-    return f"{statistics.median(times) * 1000:.0f} ms; slowest of {len(times)}: {max(times) * 1000:.0f} ms"
+    p99 = sorted(times)[len(times) * 99 // 100]
+    return f"{statistics.median(times) * 1000:.0f} ms; p99 of {len(times)}: {p99 * 1000:.0f} ms"
+
+
+def plain_restores(count: int) -> list[float]:
+    """Times `runsc restore` of the same server, without a network. Its root is the host's, which is read-only."""
+    with tempfile.TemporaryDirectory() as bundle:
+
+        def runsc(*arguments: str) -> None:
+            command = ["runsc", f"--root={bundle}/state", "--network=none", "--ignore-cgroups", "--overlay2=none"]
+            quiet = subprocess.DEVNULL
+            subprocess.run([*command, *arguments], cwd=bundle, stdin=quiet, stdout=quiet, stderr=quiet, check=True)
+
+        process = {"args": ["/usr/bin/python3", "-c", SERVER], "cwd": "/", "user": {"uid": 0, "gid": 0}}
+        spec = {"ociVersion": "1.0.0", "process": process, "root": {"path": "/", "readonly": True}}
+        Path(bundle, "config.json").write_text(json.dumps(spec))
+        times = []
+        try:
+            runsc("run", "--detach", "server")
+            runsc("exec", "server", "/bin/bash", "-c", WAIT_FOR_SERVER)
+            runsc("checkpoint", "--image-path=image", "server")
+            for _ in range(count):
+                runsc("delete", "--force", "server")
+                times.append(seconds(lambda: runsc("restore", "--detach", "--image-path=image", "server")))
+        finally:
+            runsc("delete", "--force", "server")
+            subprocess.run(["umount", f"{bundle}/state/null-netns"], check=False)
+        return times
+
+
+def stored_blobs(cluster: Cluster) -> dict[Path, int]:
+    return {blob: blob.stat().st_size for blob in Path(cluster.directory).glob("data/*/store/blobs/*/*")}
+
+
+def replicated_mib(cluster: Cluster, workspace: Workspace) -> float:
+    """Returns what a pause adds to each of its two replicas."""
+    workspace.wake()
+    before = stored_blobs(cluster)
+    workspace.pause()
+    return sum(size for blob, size in stored_blobs(cluster).items() if blob not in before) / 2 / (1 << 20)
 
 
 def wake_and_pause(workspaces: list[Workspace]) -> tuple[list[float], list[float]]:
@@ -87,9 +132,11 @@ def measure(cluster: Cluster, count: int) -> Iterator[tuple[str, str]]:
     wakes, pauses = wake_and_pause(workspaces * 2)
     yield "Workspaces held, each woken twice", str(count)
     yield "First preview response from a paused workspace", summary(wakes)
+    yield "A plain `runsc restore`", summary(plain_restores(20))
     yield "Pause, with the replica of the memory", summary(pauses)
+    yield "Replicated by a pause after 1 % has changed", f"{replicated_mib(cluster, workspaces[-1]):.1f} MiB"
     yield "Idle CPU of the cluster", f"{idle_cpus(cluster):.1%}; empty: {empty_cpus:.1%}"
-    stored = sum(blob.stat().st_size for blob in Path(cluster.directory).glob("data/*/store/blobs/*/*"))
+    stored = sum(stored_blobs(cluster).values())
     yield "Stored for each workspace after three pauses", f"{stored // count >> 20} MiB"
 
     first, awake = workspaces[0], workspaces[1 : NODES * SLOTS_PER_NODE]
@@ -114,7 +161,7 @@ def measure(cluster: Cluster, count: int) -> Iterator[tuple[str, str]]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("binary")
-    parser.add_argument("--count", type=int, default=40, help="the number of workspaces; each takes 1 GiB of disk")
+    parser.add_argument("--count", type=int, default=40, help="the number of workspaces; each takes 0.5 GiB of disk")
     arguments = parser.parse_args()
     options = f"--nodes={NODES}", "--regions=eu", "--runtime=gvisor", f"--sandboxes-max={SLOTS_PER_NODE}"
     with start_cluster(arguments.binary, *options) as cluster:
