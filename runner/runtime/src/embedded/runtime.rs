@@ -78,8 +78,6 @@ struct Shared {
     initialized: tokio::sync::Mutex<bool>,
     /// Whether the last [`Runtime::prepare`] put the network's rules in place. No sandbox starts without them.
     firewall_ready: AtomicBool,
-    /// Notified after a sandbox is created or adopted.
-    sandbox_added: tokio::sync::watch::Sender<()>,
     /// See [`DiskPressure::frozen_for_disk`].
     frozen_for_disk: tokio::sync::watch::Sender<Vec<Incarnation>>,
     sandboxes: Mutex<SandboxTable>,
@@ -105,7 +103,12 @@ impl Shared {
     }
 
     fn all(&self) -> SandboxList {
-        self.sandboxes().list()
+        self.sandboxes().all()
+    }
+
+    /// Includes every sandbox that runs or has a mounted disk.
+    fn active(&self) -> SandboxList {
+        self.sandboxes().active()
     }
 
     /// Returns the volumes that a sandbox mounts, in the order of its spec.
@@ -136,7 +139,6 @@ impl EmbeddedRuntime {
                 loaded: tokio::sync::OnceCell::new(),
                 initialized: tokio::sync::Mutex::default(),
                 firewall_ready: AtomicBool::new(false),
-                sandbox_added: Default::default(),
                 frozen_for_disk: Default::default(),
                 sandboxes: Mutex::default(),
                 create_locks: AsyncKeyedMutex::default(),
@@ -188,7 +190,7 @@ impl EmbeddedRuntime {
 
     async fn sandbox(&self, incarnation: Incarnation) -> Result<Arc<Sandbox>, RuntimeError> {
         self.ensure_loaded().await?;
-        self.sandboxes().get(&incarnation).cloned().ok_or(RuntimeError::NotFound)
+        self.sandboxes().activate(incarnation).ok_or(RuntimeError::NotFound)
     }
 
     async fn running(&self, incarnation: Incarnation) -> Result<Arc<Live>, RuntimeError> {
@@ -221,7 +223,6 @@ impl EmbeddedRuntime {
                     tokio::spawn(watch(self.shared.context.clone(), sandbox.clone(), live));
                 }
                 self.sandboxes().insert(incarnation, sandbox);
-                self.shared.sandbox_added.send_replace(());
             }
             Ok(())
         };
@@ -414,8 +415,7 @@ impl Runtime for EmbeddedRuntime {
         blocking(move || {
             let _guard = guard;
             let sandbox = runtime.shared.context.create_sandbox(incarnation, record)?;
-            runtime.sandboxes().entry(incarnation).or_insert_with(|| Arc::new(sandbox));
-            runtime.shared.sandbox_added.send_replace(());
+            runtime.sandboxes().insert(incarnation, Arc::new(sandbox));
             Ok(())
         })
         .await
@@ -550,7 +550,7 @@ impl Runtime for EmbeddedRuntime {
             Ok(())
         })
         .await?;
-        self.sandboxes().remove(&incarnation);
+        self.sandboxes().remove(incarnation);
         self.shared.context.network.remove_egress_log(incarnation.sandbox_id);
         Ok(())
     }

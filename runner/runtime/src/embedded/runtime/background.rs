@@ -1,4 +1,4 @@
-//! Background tasks that cover all sandboxes.
+//! Background tasks that cover the [active](super::table) sandboxes.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Weak};
@@ -29,7 +29,8 @@ pub(super) async fn watch_disk_pressure(shared: Weak<Shared>) {
     let monitor = Arc::new(Mutex::new(DiskPressureMonitor::default()));
     while let Some(shared) = shared.upgrade() {
         let (context, monitor) = (shared.context.clone(), monitor.clone());
-        let (mut added, all) = (shared.sandbox_added.subscribe(), shared.all());
+        let mut activations = shared.sandboxes().activations();
+        let all = shared.active();
         let (is_empty, published) = (all.is_empty(), shared.frozen_for_disk.clone());
         drop(shared);
         let task = blocking(move || {
@@ -47,12 +48,13 @@ pub(super) async fn watch_disk_pressure(shared: Weak<Shared>) {
         });
         tokio::time::sleep(delay).await;
         if is_empty {
-            let _ = added.changed().await;
+            let _ = activations.changed().await;
         }
     }
 }
 
-/// Runs a blocking task on all sandboxes periodically, until the runtime shuts down. It pauses while there are none.
+/// Runs a blocking task on the active sandboxes periodically, until the runtime shuts down. It pauses while there
+/// are none.
 ///
 /// The task has its own thread, because a Tokio timer and a round trip to the blocking pool take several
 /// wakeups, which cost more than most rounds do.
@@ -63,17 +65,17 @@ fn spawn_periodic<State: Default + 'static>(
     run: impl Fn(&mut State, &[(Incarnation, Arc<Sandbox>)]) + Send + 'static,
 ) {
     let (weak, shutdown, handle) = (Arc::downgrade(shared), shared.shutdown.clone(), Handle::current());
-    let mut added = shared.sandbox_added.subscribe();
+    let mut activations = shared.sandboxes().activations();
     let periodic = move || {
         let _context = handle.enter();
         let mut state = State::default();
         while !shutdown.is_cancelled() {
-            let Some(all) = weak.upgrade().map(|shared| shared.all()) else { return };
+            let Some(all) = weak.upgrade().map(|shared| shared.active()) else { return };
             if catch_unwind(AssertUnwindSafe(|| run(&mut state, &all[..]))).is_err() {
                 state = State::default();
             }
             if all.is_empty() {
-                let _ = handle.block_on(shutdown.run_until_cancelled(added.changed()));
+                let _ = handle.block_on(shutdown.run_until_cancelled(activations.changed()));
             }
             drop(all);
             thread::sleep(interval);
@@ -100,12 +102,19 @@ pub(super) fn spawn_periodic_tasks(shared: &Arc<Shared>) {
         let caches = context.buckets.cache_dirs().unwrap_or_default();
         trimmer.run(&context.disks, all.iter().map(|(_, sandbox)| sandbox.dir.clone()).chain(caches));
     });
-    let disks = shared.context.disks.clone();
+    let (disks, weak) = (shared.context.disks.clone(), Arc::downgrade(shared));
     spawn_periodic(shared, "idle-disks", shared.context.config.idle_after, move |_: &mut (), all| {
+        let mut idle = Vec::new();
         for (incarnation, sandbox) in all {
-            if let Err(error) = sandbox.unmount_disk_if_idle(&disks) {
-                tracing::warn!(sandbox_id = %incarnation.sandbox_id, %error, "cannot unmount an idle disk; will retry");
+            match sandbox.unmount_disk_if_idle(&disks) {
+                Ok(is_idle) => idle.extend(is_idle.then_some(*incarnation)),
+                Err(error) => {
+                    tracing::warn!(sandbox_id = %incarnation.sandbox_id, %error, "cannot unmount an idle disk; will retry")
+                }
             }
+        }
+        if let Some(shared) = weak.upgrade() {
+            shared.sandboxes().end_round(&idle);
         }
     });
     spawn_periodic(shared, "indexes", index_cache::WRITE_INTERVAL, |_: &mut (), all| {

@@ -16,7 +16,8 @@ impl EgressTraffic for EmbeddedRuntime {
             let (slot, to, stream) = self.shared.context.network.accept_intercepted().await?;
             let is_in_slot = |sandbox: &Sandbox| sandbox.live().is_some_and(|live| live.run.slot == slot);
             let from = self
-                .sandboxes()
+                .shared
+                .active()
                 .iter()
                 .find(|(_, sandbox)| is_in_slot(sandbox))
                 .map(|(incarnation, _)| *incarnation);

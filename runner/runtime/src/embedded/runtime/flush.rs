@@ -33,7 +33,7 @@ impl Shared {
                 let mounts = |user: &Sandbox| {
                     user.record().spec.kind.mounts().iter().any(|mount| mount.volume == sandbox_id)
                 };
-                self.all()
+                self.active()
                     .iter()
                     .filter_map(|(incarnation, user)| {
                         guest(user).filter(|_| mounts(user)).map(|live| (incarnation.sandbox_id, live))

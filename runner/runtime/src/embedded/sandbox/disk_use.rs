@@ -42,16 +42,16 @@ impl Sandbox {
         self.disk_use.lock().is_discarded = true;
     }
 
-    /// Unmounts the disk if nothing has used it since the previous call. Blocking.
-    pub(crate) fn unmount_disk_if_idle(&self, disks: &Disks) -> io::Result<()> {
-        let Ok(_operation) = self.operation_lock.try_lock() else { return Ok(()) };
+    /// Unmounts the disk if nothing has used it since the previous call, and returns whether that is so. Blocking.
+    pub(crate) fn unmount_disk_if_idle(&self, disks: &Disks) -> io::Result<bool> {
+        let Ok(_operation) = self.operation_lock.try_lock() else { return Ok(false) };
         let mut disk_use = self.disk_use.lock();
-        let is_due = disk_use.end_round(self.live().is_some()) && device(&self.dir)?.is_some();
         // Other sandboxes write to a volume's disk.
-        if !is_due || self.record().spec.kind.is_volume() {
-            return Ok(());
+        let is_idle = disk_use.end_round(self.live().is_some()) && !self.record().spec.kind.is_volume();
+        if is_idle && device(&self.dir)?.is_some() {
+            self.unmount_disk(disks)?;
         }
-        self.unmount_disk(disks)
+        Ok(is_idle)
     }
 
     /// Unmounts a disk that an I/O error has made read-only, so that the next mount repairs it. The sandbox must not be
