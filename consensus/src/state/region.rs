@@ -23,6 +23,7 @@ mod record;
 mod restore;
 mod sandbox;
 mod scheduling;
+mod selection;
 mod storage;
 mod timeline;
 mod usage;
@@ -52,6 +53,7 @@ pub use sandbox::tokens::{CONCURRENT_SSH_TOKENS_MAX, PREVIEW_TOKENS_PER_SANDBOX_
 pub use scheduling::link::LINKED_MAX;
 pub use scheduling::moves::Move;
 pub use scheduling::queue::{TIMED_OUT_MAX, WAITING_MAX, Waiting};
+pub use selection::Selection;
 pub use storage::bucket::{BUCKET_LAG_MS_MAX, BucketCopy, BucketIndex, BucketIndexEntry, BucketUpdate};
 pub use storage::capture::{
     CAPTURES_MAX, CaptureKind, CaptureOutcome, CapturePurpose, Disk, ForkSource, MemoryOutcome, MemoryPolicy,

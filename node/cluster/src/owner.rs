@@ -39,7 +39,9 @@ use atoll_api::sandbox::{Desired, Phase, Placement};
 use atoll_api::termination::TerminationReason;
 use atoll_common::clock::now_ms;
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
-use atoll_consensus::state::region::{CaptureOutcome, RegionCommand, RegionOutcome, SandboxRecord};
+use atoll_consensus::state::region::{
+    CaptureOutcome, RegionCommand, RegionOutcome, SandboxRecord, Selection,
+};
 use atoll_reconciler::{Report, ReportKind, RunnerHandle};
 use atoll_runtime::Incarnation;
 use futures_util::future::BoxFuture;
@@ -55,7 +57,7 @@ use crate::owner::buckets::SandboxBuckets;
 use crate::owner::captures::Captures;
 use crate::owner::disk_saver::DiskSaver;
 use crate::owner::egress_policies::EgressPolicies;
-use crate::owner::idle::idle_target;
+use crate::owner::idle::{idle_target, is_timer_near};
 use crate::owner::secrets::SandboxSecrets;
 use crate::owner::specs::SpecCache;
 use crate::routing::activity::Activity;
@@ -65,6 +67,8 @@ use crate::ticker::ticker;
 /// Interval between idle checks. With the 5 s termination grace period, a stop completes within 10 s of being
 /// due.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(3);
+/// Interval between the scans that find the sandboxes whose timers may expire before the next scan.
+const IDLE_SCAN_INTERVAL_MS: u64 = 60_000;
 /// How long connections wait for the runner to begin an idle sandbox's pause or stop.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
@@ -147,6 +151,7 @@ impl Owner {
         Box::pin(async move {
             let (started_at_ms, mut host_samples) = (now_ms(), work::HostSamples::new());
             let mut tick = ticker(IDLE_CHECK_INTERVAL);
+            let (mut selection, mut scanned_at_ms) = (Selection::default(), started_at_ms);
             loop {
                 tokio::select! {
                     _ = cancel.cancelled() => return,
@@ -157,7 +162,16 @@ impl Owner {
                 let known_since_ms = self.activity.known_since_ms();
                 let clock = self.peers.timer_clock();
                 let checked_at_ms = clock.now_ms;
+                if checked_at_ms.abs_diff(scanned_at_ms) >= IDLE_SCAN_INTERVAL_MS {
+                    (selection, scanned_at_ms) = (Selection::default(), checked_at_ms);
+                }
+                let is_ownerless =
+                    |record: &SandboxRecord| record.is_archived() || record.phase == Phase::Lost;
                 let idle: Vec<(SandboxId, Desired)> = self.region.read(|state| {
+                    let candidates = selection.update(state, |record| {
+                        (record.is_on(self.me) || is_ownerless(record))
+                            && is_timer_near(record, scanned_at_ms + IDLE_SCAN_INTERVAL_MS)
+                    });
                     let transition = |(sandbox_id, record): (SandboxId, &SandboxRecord)| {
                         let fallback_ms = (record.phase == Phase::Running).then_some(known_since_ms);
                         let used_at_ms = self.activity.last_ms(sandbox_id).or(fallback_ms);
@@ -175,12 +189,11 @@ impl Owner {
                             && state.forks(sandbox_id).next().is_some();
                         Some((sandbox_id, if must_stop { Desired::Stopped } else { desired }))
                     };
-                    let mut idle: Vec<_> = state.assignments(self.me).filter_map(transition).collect();
+                    let local = candidates.iter().copied().filter(|(_, record)| record.is_on(self.me));
+                    let mut idle: Vec<_> = local.filter_map(transition).collect();
                     // Archived and lost sandboxes have no live owner, so the region leader handles them.
                     if self.region.is_leader() {
-                        let is_ownerless =
-                            |record: &SandboxRecord| record.is_archived() || record.phase == Phase::Lost;
-                        let ownerless = state.sandboxes.iter().filter(|(_, record)| is_ownerless(record));
+                        let ownerless = candidates.iter().filter(|(_, record)| is_ownerless(record));
                         idle.extend(ownerless.filter_map(|(id, record)| {
                             let used_at_ms =
                                 if record.deletes_when_idle() { self.activity.last_ms(*id) } else { None };

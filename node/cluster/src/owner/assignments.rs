@@ -27,6 +27,8 @@ use crate::ticker::ticker;
 const RESYNC_INTERVAL: Duration = Duration::from_secs(2);
 /// The interval while neither replica changes.
 const IDLE_RESYNC_INTERVAL: Duration = Duration::from_secs(30);
+/// A node with many sandboxes waits at least this long for each, and meanwhile resyncs only the active ones.
+const INTERVAL_PER_SANDBOX: Duration = Duration::from_millis(50);
 
 /// The assignments as of one version of the replica.
 #[derive(Default)]
@@ -57,6 +59,7 @@ impl Owner {
             let mut tick = ticker(RESYNC_INTERVAL);
             let mut cache = AssignmentCache::default();
             let (mut resynced_indexes, mut resynced_at) = (None, Instant::now());
+            let mut rebuilt_at = resynced_at;
             loop {
                 tokio::select! {
                     _ = cancel.cancelled() => return,
@@ -64,7 +67,12 @@ impl Owner {
                         let indexes = Some((*changes.borrow(), *self.cluster.changes().borrow()));
                         if indexes != resynced_indexes || resynced_at.elapsed() >= IDLE_RESYNC_INTERVAL {
                             (resynced_indexes, resynced_at) = (indexes, Instant::now());
-                            cache = AssignmentCache::default();
+                            if rebuilt_at.elapsed() >= INTERVAL_PER_SANDBOX * cache.assignments.len() as u32 {
+                                (cache, rebuilt_at) = (AssignmentCache::default(), resynced_at);
+                            } else {
+                                let active = |state: &RegionState| Vec::from_iter(state.active_assignments(self.me).map(|(id, _)| id));
+                                cache.dependent.extend(self.region.read(active));
+                            }
                         }
                     }
                     changed = changes.changed() => if changed.is_err() { return },
@@ -110,7 +118,6 @@ impl Owner {
                 ids.extend(state.assignments(self.me).map(|(sandbox_id, _)| sandbox_id));
             }
             cache.seen = state.change_cursor();
-            let is_local = |record: &&SandboxRecord| record.has_node() && record.placement.node_id == self.me;
             let compute = |sandbox_id: SandboxId| {
                 let record = state.sandboxes.get(&sandbox_id);
                 let superseded = record.and_then(|record| record.superseded_on(self.me));
@@ -118,7 +125,7 @@ impl Owner {
                     Some(disk) => cache.superseded.insert(sandbox_id, disk.placement.generation),
                     None => cache.superseded.remove(&sandbox_id),
                 };
-                let record = record.filter(is_local);
+                let record = record.filter(|record| record.is_on(self.me));
                 cache.dependent.extend(record.filter(|record| is_dependent(record)).map(|_| sandbox_id));
                 let record = record.filter(|record| is_ready(state, record));
                 (

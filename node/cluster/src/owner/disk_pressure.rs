@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_consensus::state::region::RegionCommand;
+use atoll_consensus::state::region::{RegionCommand, Selection};
 use atoll_runtime::Incarnation;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt};
@@ -20,7 +20,7 @@ const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 impl Owner {
     pub fn report_disk_pressure(self: Arc<Self>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
         let reports = async move {
-            let mut frozen = Vec::new();
+            let (mut frozen, mut selection) = (Vec::new(), Selection::default());
             loop {
                 match timeout(RESYNC_INTERVAL, self.runner.frozen_for_disk(frozen.clone())).await {
                     Ok(Ok(changed)) => frozen = changed,
@@ -30,7 +30,7 @@ impl Owner {
                     }
                     Err(_) => {}
                 }
-                self.record_frozen(&frozen).await;
+                self.record_frozen(&frozen, &mut selection).await;
             }
         };
         Box::pin(async move {
@@ -38,11 +38,14 @@ impl Owner {
         })
     }
 
-    async fn record_frozen(&self, frozen: &[Incarnation]) {
+    async fn record_frozen(&self, frozen: &[Incarnation], selection: &mut Selection) {
         let commands: Vec<RegionCommand> =
             self.region.read(|state| {
+                let candidates = selection.update(state, |record| {
+                    record.is_on(self.me) && (!record.is_at_rest() || record.is_frozen_for_disk())
+                });
                 let outdated =
-                    state.assignments(self.me).filter_map(|(sandbox_id, record)| {
+                    candidates.into_iter().filter_map(|(sandbox_id, record)| {
                         let placement = record.placement;
                         let is_frozen =
                             frozen.contains(&Incarnation { sandbox_id, generation: placement.generation });

@@ -66,6 +66,12 @@ pub fn idle_target(
     }
 }
 
+/// Returns whether [`idle_target`] may return a state by `until_ms` while the record stays unchanged. Activity, skew and
+/// steps of the clock only delay timers.
+pub fn is_timer_near(record: &SandboxRecord, until_ms: u64) -> bool {
+    idle_target(record, false, None, &TimerClock::synchronized(until_ms)).is_some()
+}
+
 /// Returns the timeout of the policy under which a sandbox's own work counts as activity.
 pub fn pause_after_ms(record: &SandboxRecord) -> Option<u64> {
     let seconds = pause_after_seconds(&record.labels).ok()?.filter(|_| record.is_user_sandbox())?;
@@ -113,7 +119,9 @@ mod tests {
     use super::*;
 
     fn idle_target(record: &SandboxRecord, used_at_ms: Option<u64>, now_ms: u64) -> Option<Desired> {
-        super::idle_target(record, false, used_at_ms, &TimerClock::synchronized(now_ms))
+        let target = super::idle_target(record, false, used_at_ms, &TimerClock::synchronized(now_ms));
+        assert!(target.is_none() || is_timer_near(record, now_ms) && is_timer_near(record, u64::MAX));
+        target
     }
 
     fn record(

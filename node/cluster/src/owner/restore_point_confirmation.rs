@@ -8,7 +8,7 @@ use std::time::Duration;
 use atoll_api::ids::SandboxId;
 use atoll_api::sandbox::{Desired, Phase};
 use atoll_common::clock::now_ms;
-use atoll_consensus::state::region::{CaptureOutcome, SandboxRecord, SavedDisk};
+use atoll_consensus::state::region::{CaptureOutcome, SandboxRecord, SavedDisk, Selection};
 use atoll_runtime::{Flush, Incarnation};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt};
@@ -26,14 +26,18 @@ type Version = (u64, u64);
 impl Owner {
     pub fn confirm_restore_points(self: Arc<Self>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let mut tick = ticker(POLL_INTERVAL);
+            let (mut tick, mut selection) = (ticker(POLL_INTERVAL), Selection::default());
             // Sandboxes whose disk has changed. A new restore point is pending for each.
             let mut changed: HashMap<SandboxId, Version> = HashMap::new();
             while cancel.run_until_cancelled(tick.tick()).await.is_some() {
                 let started_at_ms = now_ms();
                 let candidates: Vec<_> = self.region.read(|state| {
-                    let candidates = state.assignments(self.me).filter_map(|(sandbox_id, record)| {
-                        let last = unconfirmed(record, started_at_ms)?.clone();
+                    let records =
+                        selection.update(state, |it| it.is_on(self.me) && unconfirmed(it).is_some());
+                    let candidates = records.into_iter().filter_map(|(sandbox_id, record)| {
+                        let last = unconfirmed(record)
+                            .filter(|_| record.last_user_change_ms() <= started_at_ms)?
+                            .clone();
                         let incarnation = Incarnation { sandbox_id, generation: record.placement.generation };
                         Some((incarnation, (record.updated_at_ms, last.mark?), last))
                     });
@@ -64,16 +68,11 @@ impl Owner {
     }
 }
 
-fn unconfirmed(record: &SandboxRecord, now_ms: u64) -> Option<&SavedDisk> {
+fn unconfirmed(record: &SandboxRecord) -> Option<&SavedDisk> {
     let will_be_archived = record.intervals.auto_archive_minutes > 0
         && (&record.phase, record.desired) == (&Phase::Stopped, Desired::Stopped)
         && !record.is_ephemeral();
     let stopped_at_ms = record.last_user_change_ms();
     let is_older = |last: &&SavedDisk| last.taken_at_ms < stopped_at_ms;
-    record
-        .storage
-        .last_restore_point
-        .as_ref()
-        .filter(is_older)
-        .filter(|_| will_be_archived && stopped_at_ms <= now_ms)
+    record.storage.last_restore_point.as_ref().filter(is_older).filter(|_| will_be_archived)
 }

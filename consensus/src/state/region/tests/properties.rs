@@ -484,6 +484,16 @@ proptest! {
     }
 
     #[test]
+    fn a_selection_finds_what_a_scan_finds(steps in steps()) {
+        let mut selection = Selection::default();
+        let matches = |record: &SandboxRecord| record.has_node() && !record.is_at_rest();
+        run_steps(&steps, |_, command, _, after| {
+            let scanned = after.sandboxes.iter().map(|(id, record)| (*id, record)).filter(|(_, record)| matches(record));
+            assert_eq!(selection.update(after, matches), Vec::from_iter(scanned), "{command:?}");
+        });
+    }
+
+    #[test]
     fn change_log_includes_every_change(steps in steps()) {
         run_steps(&steps, |before, command, _, after| {
             let changed: BTreeSet<SandboxId> = after.changed_since(&before.change_cursor()).unwrap().collect();

@@ -7,7 +7,7 @@ use std::time::Duration;
 use atoll_api::ids::{ImageRef, SandboxId};
 use atoll_common::clock::now_ms;
 use atoll_consensus::capture::{NO_REPLICA, Replicas};
-use atoll_consensus::state::region::{RegionCommand, SandboxRecord};
+use atoll_consensus::state::region::{RegionCommand, SandboxRecord, Selection};
 use atoll_runtime::Incarnation;
 use atoll_store::names::image_name;
 use atoll_store::replicator::supersede;
@@ -47,6 +47,7 @@ impl Owner {
         self.runner.wait_until_scanned().await;
         let (mut attempts, mut busy) = (HashMap::<SandboxId, Attempts>::new(), HashSet::new());
         let (mut in_flight, mut tick) = (FuturesUnordered::new(), ticker(RESYNC_INTERVAL));
+        let mut selection = Selection::default();
         loop {
             tokio::select! {
                 () = self.has_paused.notified() => {}
@@ -68,8 +69,9 @@ impl Owner {
             };
             let free = 4 * self.runner.captures_max() - in_flight.len();
             let due: Vec<_> = self.region.read(|state| {
-                state
-                    .assignments(self.me)
+                selection
+                    .update(state, |record| record.is_on(self.me) && record.is_suspension_due(true))
+                    .into_iter()
                     .filter(is_due)
                     .take(free)
                     .map(|(id, it)| (id, it.clone()))

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use atoll_api::ids::SandboxId;
 use atoll_api::sandbox::Phase;
-use atoll_consensus::state::region::{Protection, RegionCommand, RegionState, SandboxRecord};
+use atoll_consensus::state::region::{Protection, RegionCommand, RegionState, SandboxRecord, Selection};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, timeout};
@@ -28,13 +28,13 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(120);
 impl ReplyGate {
     pub fn run(self: Arc<Self>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
         let rounds = async move {
-            let mut tick = ticker(POLL_INTERVAL);
+            let (mut tick, mut selection) = (ticker(POLL_INTERVAL), Selection::default());
             let (mut busy, mut in_flight) = (HashSet::new(), FuturesUnordered::new());
             loop {
                 tokio::select! {
                     Some(incarnation) = in_flight.next() => drop(busy.remove(&incarnation)),
                     _ = tick.tick() => {
-                        for disk in self.unsaved_disks().into_iter().filter(|disk| busy.insert(disk.incarnation)) {
+                        for disk in self.unsaved_disks(&mut selection).into_iter().filter(|disk| busy.insert(disk.incarnation)) {
                             let gate = &self;
                             in_flight.push(async move {
                                 gate.catch_up(&disk).await;
@@ -51,7 +51,7 @@ impl ReplyGate {
     }
 
     /// Returns the disks that need [`ReplyGate::catch_up`], and forgets the others unless they have connections.
-    fn unsaved_disks(&self) -> Vec<GatedDisk> {
+    fn unsaved_disks(&self, selection: &mut Selection) -> Vec<GatedDisk> {
         let mut ahead: HashSet<SandboxId> = HashSet::new();
         self.disks.lock().retain(|incarnation, state| {
             ahead.extend(
@@ -60,10 +60,14 @@ impl ReplyGate {
             Arc::strong_count(state) > 1
         });
         self.region.read(|state| {
-            let unsaved = state.assignments(self.me).filter(|(id, record)| {
-                record.is_ahead() || has_failed_save(state, record) || ahead.contains(id)
+            let candidates = selection.update(state, |record| {
+                record.is_on(self.me) && (record.is_ahead() || record.storage.restore_point_failure.is_some())
             });
-            unsaved.map(|(id, record)| self.gated_disk(id, record)).collect()
+            let unsaved =
+                candidates.into_iter().filter(|(_, it)| it.is_ahead() || has_failed_save(state, it));
+            ahead.extend(unsaved.map(|(id, _)| id));
+            let local = |id| Some((id, state.sandboxes.get(&id).filter(|record| record.is_on(self.me))?));
+            ahead.into_iter().filter_map(local).map(|(id, record)| self.gated_disk(id, record)).collect()
         })
     }
 
