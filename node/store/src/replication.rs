@@ -8,6 +8,7 @@ mod assess;
 pub(crate) mod inventory;
 pub mod mirror;
 pub(crate) mod objects;
+mod rotation;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,7 +21,7 @@ use atoll_common::clock::now_ms;
 use atoll_consensus::capture::report_restore_point;
 use atoll_consensus::group::GroupError;
 use atoll_consensus::state::cluster::ClusterState;
-use atoll_consensus::state::region::{CaptureOutcome, SavedDisk};
+use atoll_consensus::state::region::{CaptureOutcome, RegionState, SavedDisk};
 use atoll_images::store::NameRecord;
 use atoll_mesh::link::Link;
 use atoll_runtime::Digest;
@@ -33,7 +34,8 @@ use tracing::{debug, info};
 pub(crate) use assess::Assessment;
 use assess::{Member, assess};
 use inventory::Inventory;
-use objects::Referrer;
+use objects::{Object, Referrer};
+use rotation::Rotation;
 
 use crate::replicator::Replicator;
 
@@ -106,7 +108,7 @@ impl Replication {
                 desired_replicas: assessment.target,
             };
             Ok(self
-                .survey(leaving)
+                .survey(leaving, objects::disks)
                 .await?
                 .into_iter()
                 .filter(|assessment| assessment.missing() > 0)
@@ -137,6 +139,7 @@ impl Replication {
 
     async fn repair_periodically(&self) {
         let mut degraded_before: BTreeSet<Digest> = BTreeSet::new();
+        let mut rotation = Rotation::default();
         loop {
             let is_leader = match self.scope {
                 Scope::Region => self.replicator.region.is_leader(),
@@ -144,7 +147,11 @@ impl Replication {
             };
             let mut surveyed = Vec::new();
             if is_leader {
-                surveyed = self.survey_or_skip(None).await;
+                surveyed = self.survey_or_skip(None, |state| rotation.next(state, &degraded_before)).await;
+            }
+            // Another leader may have left disks degraded, and a skipped survey does not say which ones are.
+            if surveyed.is_empty() {
+                rotation = Rotation::default();
             }
             let degraded = surveyed.iter().filter(|assessment| assessment.missing() > 0);
             self.under_replicated.store(degraded.clone().count(), Ordering::Relaxed);
@@ -170,18 +177,27 @@ impl Replication {
         let mut requests = self.evacuating.subscribe();
         while requests.changed().await.is_ok() {
             let leaving = *requests.borrow_and_update();
-            self.repair_all(self.survey_or_skip(leaving).await).await;
+            self.repair_all(self.survey_or_skip(leaving, objects::disks).await).await;
         }
     }
 
-    async fn survey_or_skip(&self, leaving: Option<NodeId>) -> Vec<Assessment> {
-        self.survey(leaving)
+    async fn survey_or_skip(
+        &self,
+        leaving: Option<NodeId>,
+        disks: impl FnOnce(&RegionState) -> Vec<Object>,
+    ) -> Vec<Assessment> {
+        self.survey(leaving, disks)
             .await
             .inspect_err(|error| debug!(%error, "replica survey skipped"))
             .unwrap_or_default()
     }
 
-    async fn survey(&self, leaving: Option<NodeId>) -> Result<Vec<Assessment>, GroupError> {
+    /// `disks` selects the objects of [`Scope::Region`].
+    async fn survey(
+        &self,
+        leaving: Option<NodeId>,
+        disks: impl FnOnce(&RegionState) -> Vec<Object>,
+    ) -> Result<Vec<Assessment>, GroupError> {
         let Replicator { cluster, region, link, .. } = &self.replicator;
         match self.scope {
             Scope::Region => region.linearize().await?,
@@ -195,9 +211,7 @@ impl Replication {
             in_scope.map(|(node_id, node)| (*node_id, node.region.clone())).collect()
         });
         let (objects, inventories) = match self.scope {
-            Scope::Region => {
-                (region.read(objects::disks), nodes.iter().map(|_| Some(Inventory::default())).collect())
-            }
+            Scope::Region => (region.read(disks), nodes.iter().map(|_| Some(Inventory::default())).collect()),
             Scope::Cluster => {
                 let inventories =
                     join_all(nodes.iter().map(|(node_id, _)| Inventory::fetch_tags(link.as_ref(), *node_id)))

@@ -67,16 +67,19 @@ impl Object {
 
 /// The restore points and archives of a region's sandboxes and volumes. Each includes the layers of its base image.
 pub(super) fn disks(state: &RegionState) -> Vec<Object> {
-    let live = state.sandboxes.iter().filter(|(_, record)| record.desired != Desired::Deleted);
-    let histories = live.clone().flat_map(|(_, record)| history(record).chain(paused_memory(record)));
-    live.filter_map(|(&sandbox_id, record)| {
-        let saved = record.restore_point()?;
+    state.sandboxes.iter().flat_map(|(sandbox_id, record)| disks_of(*sandbox_id, record)).collect()
+}
+
+pub(super) fn disks_of(sandbox_id: SandboxId, record: &SandboxRecord) -> Vec<Object> {
+    if record.desired == Desired::Deleted {
+        return Vec::new();
+    }
+    let restore_point = record.restore_point().and_then(|saved| {
         let referrer = Referrer::Sandbox { sandbox_id, placement: record.placement, saved: saved.clone() };
         let object = Object::new(kind_of(record), &record.name, &saved.image, referrer)?;
         Some(Object { replicas: record.durability().copies + 1, ..object })
-    })
-    .chain(histories)
-    .collect()
+    });
+    restore_point.into_iter().chain(history(record)).chain(paused_memory(record)).collect()
 }
 
 fn kind_of(record: &SandboxRecord) -> ObjectKind {
