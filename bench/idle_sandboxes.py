@@ -63,8 +63,8 @@ def main() -> None:
         empty = measure(cluster, settle_s=10, idle_s=30)
         with ThreadPoolExecutor(CONCURRENT_CREATES) as pool:
             list(pool.map(add_stopped, map(cluster.client, range(count))))
-        # A stopped sandbox keeps its loop device for two minutes. The window includes one count of the replicas.
-        full = measure(cluster, settle_s=120, idle_s=15 + count // 100)
+        # A stopped sandbox keeps its loop device for two minutes, and the first count of the replicas covers all.
+        full = measure(cluster, settle_s=150, idle_s=120)
         print(f"| Idle CPU | {full.idle_cpus:.1%}; empty: {empty.idle_cpus:.1%} |")
         print(f"| Create | {full.create_s * 1000:.0f} ms; empty: {empty.create_s * 1000:.0f} ms |")
         each = (full.node_memory_kib - empty.node_memory_kib) / count

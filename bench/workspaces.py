@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures workspaces that pause while they are idle, on three gVisor nodes on which 21 can run at once.
+"""Measures workspaces that pause while they are idle, on three gVisor nodes on which few can run at once.
 
 sudo PATH=$(deploy/gvisor.sh --cached):$PATH bench/workspaces.py target/release/atoll
 """
@@ -18,9 +18,9 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-from dev_cluster import Client, Cluster, start_cluster, wait_until
+from dev_cluster import ApiError, Client, Cluster, start_cluster, wait_until
 
-NODES, SLOTS_PER_NODE, MEMORY_MIB, CONCURRENT_REQUESTS = 3, 7, 100, 50
+NODES, MEMORY_MIB, CONCURRENT_REQUESTS = 3, 100, 50
 # Responds with the number of its requests, after it has checked a part of its memory and changed 1 % of the pages.
 SERVER = f"""
 import http.server, itertools, os, random
@@ -48,15 +48,25 @@ class Workspace:
     def get(self) -> int:
         with closing(self.client.connect()) as connection:
             connection.request("GET", "/", headers={"Host": f"8000-{self.sandbox['id']}.preview.localhost"})
-            return int(connection.getresponse().read())
+            response = connection.getresponse()
+            if response.status != 200:
+                raise ApiError(response.read().decode())
+            return int(response.read())
 
     def wake(self) -> None:
         """Fails unless the same process responds."""
+        assert self.get() == self.requests + 1
         self.requests += 1
-        assert self.get() == self.requests
+
+    def pause_when_idle(self, seconds: int) -> None:
+        labels = {"labels": {"atoll/pause-after-idle": str(seconds)}}
+        self.client.api("PUT", f"/sandbox/{self.sandbox['id']}/labels", labels)
 
     def pause(self) -> None:
         self.client.api("POST", f"/sandbox/{self.sandbox['id']}/pause")
+
+    def wait_until_paused(self) -> None:
+        wait_until(lambda: self.client.get(self.sandbox)["state"] == "paused", "an idle workspace has paused")
 
     def owner(self) -> Any:
         return self.client.get(self.sandbox)["runnerId"]
@@ -116,8 +126,25 @@ def wake_and_pause(workspaces: list[Workspace]) -> tuple[list[float], list[float
     return [wake for wake, _ in times], [pause for _, pause in times]
 
 
-def idle_cpus(cluster: Cluster) -> float:
-    time.sleep(10)
+def wake_together(workspaces: list[Workspace]) -> str:
+    """Those that do not fit must wait until others have been idle for ten seconds."""
+    for workspace in workspaces:
+        workspace.pause_when_idle(10)
+    with ThreadPoolExecutor(len(workspaces)) as pool:
+        started = time.perf_counter()
+        errors = [wake.exception() for wake in [pool.submit(workspace.wake) for workspace in workspaces]]
+        elapsed = time.perf_counter() - started
+    assert all(isinstance(error, ApiError | None) for error in errors), errors
+    for workspace in workspaces:
+        workspace.wait_until_paused()
+        workspace.pause_when_idle(3600)
+        # This waits for the replica of the memory.
+        workspace.pause()
+    return f"{elapsed:.1f} s; {len(errors) - errors.count(None)} failed"
+
+
+def idle_cpus(cluster: Cluster, settle_s: int) -> float:
+    time.sleep(settle_s)
     before = cluster.cpu_seconds()
     time.sleep(15)
     return (cluster.cpu_seconds() - before) / 15
@@ -125,7 +152,7 @@ def idle_cpus(cluster: Cluster) -> float:
 
 def measure(cluster: Cluster, count: int) -> Iterator[tuple[str, str]]:
     client, workspaces = cluster.client(0), []
-    empty_cpus = idle_cpus(cluster)
+    empty_cpus = idle_cpus(cluster, 10)
     for _ in range(count):
         workspaces.append(Workspace(client))
         workspaces[-1].pause()
@@ -135,19 +162,18 @@ def measure(cluster: Cluster, count: int) -> Iterator[tuple[str, str]]:
     yield "A plain `runsc restore`", summary(plain_restores(20))
     yield "Pause, with the replica of the memory", summary(pauses)
     yield "Replicated by a pause after 1 % has changed", f"{replicated_mib(cluster, workspaces[-1]):.1f} MiB"
-    yield "Idle CPU of the cluster", f"{idle_cpus(cluster):.1%}; empty: {empty_cpus:.1%}"
+    # A paused workspace keeps its loop device for two minutes.
+    yield "Idle CPU of the cluster", f"{idle_cpus(cluster, 125):.1%}; empty: {empty_cpus:.1%}"
     stored = sum(stored_blobs(cluster).values())
     yield "Stored for each workspace after three pauses", f"{stored // count >> 20} MiB"
 
-    first, awake = workspaces[0], workspaces[1 : NODES * SLOTS_PER_NODE]
+    first, burst = workspaces[0], workspaces[:CONCURRENT_REQUESTS]
     with ThreadPoolExecutor(CONCURRENT_REQUESTS) as pool:
         numbers = sorted(pool.map(Workspace.get, [first] * CONCURRENT_REQUESTS))
         assert numbers == list(range(first.requests + 1, first.requests + CONCURRENT_REQUESTS + 1))
         first.requests += CONCURRENT_REQUESTS
-        elapsed = seconds(lambda: list(pool.map(Workspace.wake, awake)))
-    yield f"{len(awake)} workspaces woken at once", f"{elapsed:.1f} s"
-    for workspace in [first, *awake]:
-        workspace.pause()
+    first.pause()
+    yield f"{len(burst)} workspaces woken at once", wake_together(burst)
 
     # The client talks to the first node.
     owners = {workspace: workspace.owner() for workspace in workspaces}
@@ -161,9 +187,10 @@ def measure(cluster: Cluster, count: int) -> Iterator[tuple[str, str]]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("binary")
-    parser.add_argument("--count", type=int, default=40, help="the number of workspaces; each takes 0.5 GiB of disk")
+    parser.add_argument("--count", type=int, default=50, help="the number of workspaces; each takes 0.5 GiB of disk")
+    parser.add_argument("--slots", type=int, default=7, help="how many can run on each node")
     arguments = parser.parse_args()
-    options = f"--nodes={NODES}", "--regions=eu", "--runtime=gvisor", f"--sandboxes-max={SLOTS_PER_NODE}"
+    options = f"--nodes={NODES}", "--regions=eu", "--runtime=gvisor", f"--sandboxes-max={arguments.slots}"
     with start_cluster(arguments.binary, *options) as cluster:
         for row in measure(cluster, arguments.count):
             print("|", " | ".join(row), "|", flush=True)
