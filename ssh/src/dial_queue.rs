@@ -5,12 +5,12 @@ use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use atoll_mesh::dial::{DIAL_DEADLINE_MS, DialError};
+use atoll_mesh::dial::{DialError, WAKE_DEADLINE_MS};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-/// A backstop in case the dialer exceeds [`DIAL_DEADLINE_MS`].
-const DIAL_TIMEOUT: Duration = Duration::from_millis(DIAL_DEADLINE_MS + 2_000);
+/// A backstop in case the dialer exceeds [`WAKE_DEADLINE_MS`].
+const DIAL_TIMEOUT: Duration = Duration::from_millis(WAKE_DEADLINE_MS + 2_000);
 /// The daemon closes connections if more than 64 have not sent their preamble.
 const CONCURRENT_DIALS_MAX: usize = 32;
 

@@ -7,7 +7,7 @@ use atoll_api::access::{AuthorizedSandbox, Target};
 use atoll_api::ids::SandboxId;
 use atoll_api::preview_host::{PreviewHost, PreviewSubject};
 use atoll_api::sandbox_token::SandboxToken;
-use atoll_mesh::dial::{ByteStream, DIAL_DEADLINE_MS, DirectoryError, IdleTimer};
+use atoll_mesh::dial::{ByteStream, DirectoryError, IdleTimer, WAKE_DEADLINE_MS};
 use atoll_mesh::early_tunnel::{EarlyTunnel, Redial, Replay};
 use http::Method;
 use tokio::net::UnixStream;
@@ -39,7 +39,7 @@ use crate::telemetry::request_info::RequestInfo;
 use crate::telemetry::span;
 
 /// Longer than the dialer's own deadline, so it only matters if the dialer misses that.
-const DIAL_TIMEOUT: Duration = Duration::from_millis(DIAL_DEADLINE_MS + 2_000);
+const DIAL_TIMEOUT: Duration = Duration::from_millis(WAKE_DEADLINE_MS + 2_000);
 
 #[expect(clippy::large_enum_variant, reason = "boxing would add an allocation to every request")]
 pub enum Resolution {

@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use atoll_api::access::{AuthorizedSandbox, Caller, SandboxFacts};
 use atoll_api::ids::{RequestId, SandboxId, UserId};
 use atoll_api::sandbox::{Desired, Phase};
-use atoll_mesh::dial::{ByteStream, DIAL_DEADLINE_MS, Dial, DialError, Directory, IdleTimer};
+use atoll_mesh::dial::{ByteStream, Dial, DialError, Directory, IdleTimer, WAKE_DEADLINE_MS};
 use atoll_mesh::early_tunnel::Unconfirmed;
 use atoll_ops::regional::{Get, Start};
 use atoll_ops::{Control, OpError, TypedOp};
@@ -25,7 +25,7 @@ const WAKER_KEY_NAME: &str = "a visitor";
 const PORT_READY_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a request waits for capacity in a full region. This leaves time to start the sandbox.
-const CAPACITY_TIMEOUT: Duration = Duration::from_millis(DIAL_DEADLINE_MS - 2_000);
+const CAPACITY_TIMEOUT: Duration = Duration::from_millis(WAKE_DEADLINE_MS - 10_000);
 const CAPACITY_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The cooldown after a failed start, so that requests do not cause a restart loop.
 const FAILURE_COOLDOWN: Duration = Duration::from_secs(10);
@@ -57,7 +57,7 @@ impl Dial for WakingDialer {
         request_id: &RequestId,
         idle_timer: IdleTimer,
     ) -> Result<ByteStream, DialError> {
-        let deadline = Instant::now() + Duration::from_millis(DIAL_DEADLINE_MS);
+        let deadline = Instant::now() + Duration::from_millis(WAKE_DEADLINE_MS);
         let mut dialled = self.dial.dial(sandbox, request_id, idle_timer).await;
         let was_starting = matches!(dialled, Err(DialError::Starting));
         while matches!(dialled, Err(DialError::Starting)) {
