@@ -12,7 +12,7 @@ use crate::buckets::BucketMount;
 use crate::egress::EgressPolicy;
 use crate::ids::{ImageRef, OrganizationId};
 use crate::isolation::Isolation;
-use crate::sandbox::{Egress, Link, RecordKind, Resources, SandboxSpec, yes};
+use crate::sandbox::{Egress, Link, RecordKind, Resources, SandboxSpec, VersionMount, yes};
 use crate::secrets::AttachedSecrets;
 use crate::services::DeclaredServices;
 
@@ -41,6 +41,8 @@ pub struct RunnerSpec {
     pub kind: RecordKind,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub buckets: Vec<BucketMount>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub volume_versions: Vec<VersionMount>,
     #[serde(default, skip_serializing_if = "AttachedSecrets::is_empty")]
     pub secrets: AttachedSecrets,
     #[serde(default, skip_serializing_if = "DeclaredServices::is_unused")]
@@ -133,6 +135,7 @@ impl From<SandboxSpec> for RunnerSpec {
             link,
             kind,
             buckets,
+            volume_versions,
             secrets,
             services,
             isolation,
@@ -151,6 +154,7 @@ impl From<SandboxSpec> for RunnerSpec {
             link,
             kind,
             buckets,
+            volume_versions,
             secrets,
             services,
             isolation,
@@ -200,6 +204,7 @@ mod tests {
             "entrypoint": ["sh"], "allow_sudo": false, "isolation": "gvisor", "docker": true,
             "link": { "to": id, "to_name": "a", "name": "b" }, "volumes": { "Mounted": [mount] },
             "buckets": [{ "mount": mount }], "secrets": { "TOKEN": Uuid::nil() },
+            "volume_versions": [{ "mount": mount, "image": "v" }],
             "egress": {
                 "block_all": true, "cidrs": ["10.0.0.0/8"], "domains": ["a.org"], "cidrs_as_given": "10.0.0.1/8",
                 "domains_as_given": "A.org", "proxy": "http://p", "policy": EgressPolicy::default(),

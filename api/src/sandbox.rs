@@ -50,6 +50,8 @@ pub struct SandboxSpec {
     pub kind: RecordKind,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub buckets: Vec<BucketMount>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub volume_versions: Vec<VersionMount>,
     #[serde(default, skip_serializing_if = "AttachedSecrets::is_empty")]
     pub secrets: AttachedSecrets,
     #[serde(default, skip_serializing_if = "DeclaredServices::is_unused")]
@@ -81,12 +83,20 @@ impl SandboxSpec {
             link: None,
             kind: RecordKind::default(),
             buckets: Vec::new(),
+            volume_versions: Vec::new(),
             secrets: AttachedSecrets::default(),
             services: DeclaredServices::default(),
             isolation: Isolation::default(),
             docker: false,
             architecture: None,
         }
+    }
+
+    /// Returns the mounts of volumes, buckets and volume versions.
+    pub fn all_mounts(&self) -> impl Iterator<Item = &VolumeMount> {
+        let buckets = self.buckets.iter().map(|bucket| &bucket.mount);
+        let versions = self.volume_versions.iter().map(|version| &version.mount);
+        self.kind.mounts().iter().chain(buckets).chain(versions)
     }
 
     /// Returns whether the sandbox has secrets or an egress policy, which the Docker runtime does not support.
@@ -168,6 +178,15 @@ pub struct VolumeMount {
     pub sub_path: String,
     #[serde(default)]
     pub read_only: bool,
+}
+
+/// A read-only mount of a volume as it was when the sandbox was created. It does not tie the sandbox to the volume's
+/// node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VersionMount {
+    pub mount: VolumeMount,
+    /// A restore point of the volume. It is empty in a create command, for which the region pins the newest one.
+    pub image: ImageRef,
 }
 
 pub(crate) fn yes() -> bool {

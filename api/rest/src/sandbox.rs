@@ -146,7 +146,7 @@ pub struct Sandbox {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase", default)]
 pub struct SandboxVolume {
-    /// The volume's ID or name.
+    /// The volume's ID or name. Append `@latest` to mount a read-only version on any node.
     #[schema(required)]
     pub volume_id: String,
     #[schema(required)]

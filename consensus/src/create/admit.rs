@@ -95,8 +95,7 @@ pub fn admit(
         }
         (requested, actual) => requested.or(actual),
     };
-    let mut mounts = spec.kind.mounts().iter().chain(spec.buckets.iter().map(|bucket| &bucket.mount));
-    if spec.docker && mounts.any(|mount| Path::new(&mount.path).starts_with(DOCKER_DATA)) {
+    if spec.docker && spec.all_mounts().any(|mount| Path::new(&mount.path).starts_with(DOCKER_DATA)) {
         return Err(CreateRejection::MountHidesDocker);
     }
     let default_minutes = || cluster.organizations.get(&organization_id)?.default_queue_minutes;
@@ -144,10 +143,8 @@ fn resumable_memory<'a>(
 ) -> Option<&'a SnapshotMemory> {
     let (settings, snapshot, spec) = (&request.settings, request.snapshot, &request.spec);
     // Resumed processes would keep their user and lack these attachments.
-    let is_plain_copy = spec.user == snapshot.default_user
-        && spec.kind.mounts().is_empty()
-        && spec.buckets.is_empty()
-        && spec.secrets.is_empty();
+    let is_plain_copy =
+        spec.user == snapshot.default_user && spec.all_mounts().next().is_none() && spec.secrets.is_empty();
     let memory = snapshot.memory.as_ref()?;
     let is_wanted = request.resume_memory || (memory.resumes_by_default && is_plain_copy);
     if !is_wanted || settings.has_docker() {

@@ -68,13 +68,16 @@ impl NodeCapabilities {
 
     /// Returns the first required capability that the node lacks.
     pub fn missing(self, required: RequiredCapabilities) -> Option<Reason> {
-        let RequiredCapabilities { isolation, architecture, egress_control, buckets } = required;
+        let RequiredCapabilities { isolation, architecture, egress_control, buckets, volume_versions } =
+            required;
         if let Some((own, required)) = self.architecture.zip(architecture)
             && own != required
         {
             Some(Reason::OtherArchitecture { required })
         } else if buckets && !self.features.buckets {
             Some(Reason::NoBucketClient)
+        } else if volume_versions && !self.features.volumes {
+            Some(Reason::NoVolumes)
         } else if egress_control && !self.features.egress_control {
             Some(Reason::NoEgressControl)
         } else {
@@ -93,6 +96,7 @@ pub struct RequiredCapabilities {
     pub architecture: Option<Architecture>,
     pub egress_control: bool,
     pub buckets: bool,
+    pub volume_versions: bool,
 }
 
 impl From<&SandboxSpec> for RequiredCapabilities {
@@ -102,6 +106,7 @@ impl From<&SandboxSpec> for RequiredCapabilities {
             architecture: spec.architecture,
             egress_control: spec.needs_egress_control(),
             buckets: !spec.buckets.is_empty(),
+            volume_versions: !spec.volume_versions.is_empty(),
         }
     }
 }
@@ -148,6 +153,7 @@ impl Requirements {
             architecture: own.architecture.or(other.architecture),
             egress_control: own.egress_control || other.egress_control,
             buckets: own.buckets || other.buckets,
+            volume_versions: own.volume_versions || other.volume_versions,
         };
         Requirements { resources: self.resources.plus(spec.resources), capabilities, affinity: self.affinity }
     }
@@ -184,6 +190,7 @@ mod tests {
                 Some(Reason::OtherArchitecture { required: Arm64 }),
             ),
             (RequiredCapabilities { buckets: true, ..none }, Some(Reason::NoBucketClient)),
+            (RequiredCapabilities { volume_versions: true, ..none }, Some(Reason::NoVolumes)),
             (RequiredCapabilities { egress_control: true, ..none }, Some(Reason::NoEgressControl)),
             (
                 RequiredCapabilities { isolation: IsolationSet::up_to(Gvisor), ..none },

@@ -1,14 +1,17 @@
 //! Volumes: directories that several sandboxes can mount. Each volume is implemented as a hidden sandbox with
-//! a name in a separate namespace. Sandboxes that mount a volume run on its node.
+//! a name in a separate namespace. Sandboxes that mount a live volume run on its node.
 
 pub mod buckets;
 mod left_behind;
+mod versions;
 
 use std::time::Duration;
 
 use atoll_api::access::Caller;
-use atoll_api::ids::{NodeId, RegionName, RequestId, SandboxId};
-use atoll_api::sandbox::{Desired, Egress, Phase, RecordKind, Resources, SandboxSpec, VolumeMount};
+use atoll_api::ids::{ImageRef, NodeId, RegionName, RequestId, SandboxId};
+use atoll_api::sandbox::{
+    Desired, Egress, Phase, RecordKind, Resources, SandboxSpec, VersionMount, VolumeMount,
+};
 use atoll_api::tokens::PreviewToken;
 use atoll_cluster::owner::moves::move_volume;
 use atoll_common::clock::now_ms;
@@ -266,20 +269,24 @@ impl RegionHandler {
         view
     }
 
-    /// Resolves the volume mounts of a new sandbox.
+    /// Resolves the live volumes and the volume versions that a new sandbox mounts.
     pub(crate) async fn mounts(
         &self,
         caller: &Caller,
         specs: &[MountSpec],
-    ) -> Result<Vec<VolumeMount>, OpError> {
-        let mut mounts = Vec::new();
-        for MountSpec { volume, path, sub_path, read_only } in specs {
+    ) -> Result<(Vec<VolumeMount>, Vec<VersionMount>), OpError> {
+        let (mut mounts, mut versions) = (Vec::new(), Vec::new());
+        for MountSpec { volume, path, sub_path, read_only, is_version } in specs {
             let view = self.find_volume_record(caller, volume).await?;
             let name = volume_name(&view.record).to_owned();
             let (volume, path, sub_path) = (view.sandbox_id, path.clone(), sub_path.clone());
-            mounts.push(VolumeMount { volume, name, path, sub_path, read_only: *read_only });
+            let mount = VolumeMount { volume, name, path, sub_path, read_only: *read_only };
+            match is_version {
+                true => versions.push(VersionMount { mount, image: ImageRef::default() }),
+                false => mounts.push(mount),
+            }
         }
-        Ok(mounts)
+        Ok((mounts, versions))
     }
 
     /// Moves the volumes to one node and returns that node. Prefers the node of a mounted volume, which

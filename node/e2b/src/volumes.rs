@@ -75,7 +75,5 @@ pub(crate) fn parse_mounts(mounts: Vec<Mount>) -> Result<Vec<MountSpec>, ApiErro
 }
 
 pub(crate) fn describe_mounts(spec: &SandboxSpec) -> Vec<Value> {
-    let disks = spec.kind.mounts().iter();
-    let all = disks.chain(spec.buckets.iter().map(|bucket| &bucket.mount));
-    all.map(|mount| json!({ "name": mount.name, "path": mount.path })).collect()
+    spec.all_mounts().map(|mount| json!({ "name": mount.name, "path": mount.path })).collect()
 }

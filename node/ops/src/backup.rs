@@ -61,6 +61,11 @@ pub enum BackupObject {
         id: SandboxId,
         name: String,
     },
+    /// A version of a volume that sandboxes mount.
+    VolumeVersion {
+        name: String,
+        image: ImageRef,
+    },
     /// A checkpoint in a sandbox's history, by name or else by ID.
     Checkpoint {
         sandbox_id: SandboxId,
@@ -108,7 +113,7 @@ impl Backup {
         contents
     }
 
-    /// Returns the part of [`Backup::contents`] that belongs to a region: disks and checkpoints.
+    /// Returns the part of [`Backup::contents`] that belongs to a region: disks, checkpoints and volume versions.
     pub fn region_contents(region: &RegionState) -> BTreeMap<BackupObject, ImageRef> {
         let mut contents = BTreeMap::new();
         for (sandbox_id, record) in user_records(region) {
@@ -122,6 +127,10 @@ impl Backup {
                 }
                 contents.insert(BackupObject::Checkpoint { sandbox_id, name }, entry.disk.image.clone());
             }
+        }
+        for (image, volume) in region.mounted_versions() {
+            let name = volume_name(volume).to_owned();
+            contents.insert(BackupObject::VolumeVersion { name, image: image.clone() }, image.clone());
         }
         contents
     }
@@ -180,6 +189,7 @@ impl fmt::Display for BackupObject {
             BackupObject::Sandbox { id, name } if *name == id.to_string() => write!(f, "sandbox {id}"),
             BackupObject::Sandbox { id, name } => write!(f, "sandbox {name} ({id})"),
             BackupObject::Volume { id, name } => write!(f, "volume {name} ({id})"),
+            BackupObject::VolumeVersion { name, .. } => write!(f, "a mounted version of volume {name}"),
             BackupObject::Checkpoint { sandbox_id, name } => {
                 write!(f, "checkpoint {name} of sandbox {sandbox_id}")
             }

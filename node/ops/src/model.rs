@@ -78,7 +78,7 @@ pub struct CreateSandbox {
     /// Places the new sandbox on the same node as this one. Requires `auto_delete_minutes` to be 0.
     #[serde(default)]
     pub linked_to: Option<SandboxReference>,
-    /// Volumes to mount. The sandbox is placed on their node.
+    /// Volumes to mount. The sandbox is placed on the node of the live ones.
     #[serde(default)]
     pub volumes: Vec<MountSpec>,
     /// The requested volumes that resolved to buckets.
@@ -108,6 +108,9 @@ pub struct MountSpec {
     pub sub_path: String,
     #[serde(default)]
     pub read_only: bool,
+    /// Mounts the volume's current version instead of the live volume. See [`atoll_api::sandbox::VersionMount`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_version: bool,
 }
 
 /// A bucket of an S3-compatible service, to be mounted like a volume.

@@ -32,6 +32,7 @@ pub fn spec_of(create: &CreateSandbox, snapshot_name: String, snapshot: Snapshot
         kind: Default::default(),
         secrets: Default::default(),
         buckets: create.buckets.clone(),
+        volume_versions: Vec::new(),
         isolation: snapshot.isolation,
         docker: false,
         architecture: snapshot.architecture,

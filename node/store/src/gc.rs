@@ -162,6 +162,7 @@ impl GarbageCollector {
                 .extend(state.sandboxes.values().filter_map(|sandbox| sandbox.replicated_memory().cloned()));
             let histories = state.sandboxes.values().flat_map(|sandbox| sandbox.storage.history.images());
             images.extend(histories.cloned());
+            images.extend(state.mounted_versions().into_keys().cloned());
         });
         images
     }

@@ -90,7 +90,7 @@ impl Operations {
         operation: Operation,
     ) -> Result<(), OperationError> {
         match operation {
-            Operation::Provide(spec) => Ok(self.ensure_image(&spec.image).await?),
+            Operation::Provide(spec) => Ok(self.ensure_images(&spec).await?),
             Operation::Create(spec) => self.create(incarnation, &spec).await,
             Operation::Recall { spec, memory, is_evicted: false } => {
                 self.create(incarnation, &spec).await?;
@@ -144,18 +144,20 @@ impl Operations {
 
     async fn create(&self, incarnation: Incarnation, spec: &RunnerSpec) -> Result<(), OperationError> {
         let mounts = self.mounts.clone();
-        let (mount_dir, image) = tokio::join!(
+        let (mount_dir, images) = tokio::join!(
             blocking(move || MountDir::open(&mounts.prepare(incarnation)?)),
-            tokio::time::timeout(IMAGE_LOOKUP_TIMEOUT, self.local_image(&spec.image)),
+            tokio::time::timeout(IMAGE_LOOKUP_TIMEOUT, self.local_images(spec)),
         );
         let mount_dir = mount_dir?;
-        let Ok(Some(image)) = image.unwrap_or(Ok(None)) else { return Err(OperationError::ImageMissing) };
+        let Ok(Some((image, volume_images))) = images.unwrap_or(Ok(None)) else {
+            return Err(OperationError::ImageMissing);
+        };
         // Bucket credentials are supplied at start and must not be persisted by the runtime.
         let mut spec = Cow::Borrowed(spec);
         if !spec.buckets.is_empty() {
             spec.to_mut().buckets.iter_mut().for_each(|bucket| bucket.access = None);
         }
-        Ok(self.runtime.create(incarnation, &spec, &image, &mount_dir).await?)
+        Ok(self.runtime.create(incarnation, &spec, &image, &volume_images, &mount_dir).await?)
     }
 
     /// Pauses the sandbox, and moves its memory to disk if the runtime can.
@@ -207,6 +209,28 @@ impl Operations {
         }
     }
 
+    /// Returns the sandbox's image and those of its volume versions, if all of them are local.
+    async fn local_images(&self, spec: &RunnerSpec) -> Result<Option<(Image, Vec<Image>)>, RuntimeError> {
+        let mut volume_images = Vec::new();
+        for version in &spec.volume_versions {
+            let Some(image) = self.local_image(&version.image).await? else { return Ok(None) };
+            volume_images.push(image);
+        }
+        Ok(self.local_image(&spec.image).await?.map(|image| (image, volume_images)))
+    }
+
+    async fn ensure_images(&self, spec: &RunnerSpec) -> Result<(), RuntimeError> {
+        self.ensure_image(&spec.image).await?;
+        self.ensure_volume_versions(spec).await
+    }
+
+    async fn ensure_volume_versions(&self, spec: &RunnerSpec) -> Result<(), RuntimeError> {
+        for version in &spec.volume_versions {
+            self.ensure_image(&version.image).await?;
+        }
+        Ok(())
+    }
+
     /// Returns the image, or `None` if any part must be fetched or unpacked first.
     async fn local_image(&self, reference: &ImageRef) -> Result<Option<Image>, RuntimeError> {
         let image = self.images.resolve(reference).await?;
@@ -222,7 +246,7 @@ impl Operations {
     async fn start(&self, incarnation: Incarnation, spec: Arc<RunnerSpec>) -> Result<(), OperationError> {
         let launching = async {
             self.open_buckets(incarnation, &spec).await?;
-            launch(&*self.runtime, &self.mounts, incarnation, spec).await
+            launch(&*self.runtime, &self.mounts, incarnation, spec.clone()).await
         };
         let launched = tokio::select! {
             biased;
@@ -233,6 +257,9 @@ impl Operations {
         };
         if matches!(launched, Err(OperationError::Transient(_))) {
             self.reimport_base(incarnation).await;
+            if let Err(error) = self.ensure_volume_versions(&spec).await {
+                tracing::warn!(sandbox_id = %incarnation.sandbox_id, %error, "cannot import a volume's version again");
+            }
         }
         self.dial_targets.store_secret(incarnation, launched?);
         Ok(())

@@ -85,6 +85,7 @@ pub(crate) fn spec(image: &str) -> RunnerSpec {
         kind: Default::default(),
         secrets: Default::default(),
         buckets: Default::default(),
+        volume_versions: Vec::new(),
         isolation: Default::default(),
         docker: false,
         services: Default::default(),

@@ -441,12 +441,13 @@ impl Runtime for DockerRuntime {
         incarnation: Incarnation,
         spec: &RunnerSpec,
         image: &Image,
+        _volume_images: &[Image],
         mount_dir: &MountDir,
     ) -> Result<(), RuntimeError> {
         container::check_isolation(spec)?;
         egress::reject_allowlists(&spec.egress)?;
         egress::reject_links(spec)?;
-        if !spec.kind.is_plain_sandbox() {
+        if !spec.kind.is_plain_sandbox() || !spec.volume_versions.is_empty() {
             return Err(RuntimeError::Spec(
                 "the docker runtime has no volumes: use nodes with the embedded runtime".into(),
             ));

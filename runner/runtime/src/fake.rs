@@ -383,6 +383,7 @@ impl Runtime for FakeRuntime {
         incarnation: Incarnation,
         spec: &RunnerSpec,
         image: &Image,
+        _volume_images: &[Image],
         mount_dir: &MountDir,
     ) -> Result<(), RuntimeError> {
         self.record_call(FakeCall::Create, Some(incarnation)).await?;

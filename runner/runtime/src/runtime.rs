@@ -118,11 +118,13 @@ pub trait Runtime: Send + Sync + 'static {
     /// Returns why [`Runtime::create`] would refuse any sandbox now, such as a lack of disk space.
     async fn refusal(&self) -> Result<Option<String>, RuntimeError>;
     /// Creates the sandbox without starting it, unless it exists. `mount_dir` appears read-only inside.
+    /// `volume_images` are the imported images of `spec.volume_versions`, in that order.
     async fn create(
         &self,
         incarnation: Incarnation,
         spec: &RunnerSpec,
         image: &Image,
+        volume_images: &[Image],
         mount_dir: &MountDir,
     ) -> Result<(), RuntimeError>;
     /// Starts the sandbox. Fails with [`RuntimeError::Host`] unless the firewall rules are known to be in

@@ -151,7 +151,7 @@ fn interrupted_self_test(host: &Host) {
         {
             let dir = host.config.state_dir.join("trash").join(name);
             std::fs::create_dir_all(dir.join("run")).unwrap();
-            runtime.create(created, &spec(IMAGE), &image, &MountDir::open(&dir).unwrap()).await.unwrap();
+            runtime.create(created, &spec(IMAGE), &image, &[], &MountDir::open(&dir).unwrap()).await.unwrap();
         }
     });
     // Simulate a runner restart, which loses all in-memory state.

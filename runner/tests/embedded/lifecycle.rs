@@ -102,7 +102,7 @@ fn removed_after_cancelled_create(host: &Host) {
             (incarnation(2, 1), spec(IMAGE), MountDir::open(host.dir.path()).unwrap());
         tokio::select! {
             biased;
-            created = runtime.create(cancelled, &spec, &image, &dir) => created.unwrap(),
+            created = runtime.create(cancelled, &spec, &image, &[], &dir) => created.unwrap(),
             () = std::future::ready(()) => {}
         }
 

@@ -58,7 +58,7 @@ async fn create_sandbox(host: &Host, dir: &NodeDir<'_>) -> (std::sync::Arc<dyn R
     }
     runtime.import(&image, blobs).await.unwrap();
     let mount_dir = MountDir::open(dir.0).unwrap();
-    runtime.create(incarnation(1, 1), &spec(IMAGE), &image, &mount_dir).await.unwrap();
+    runtime.create(incarnation(1, 1), &spec(IMAGE), &image, &[], &mount_dir).await.unwrap();
     (runtime, incarnation(1, 1))
 }
 

@@ -392,7 +392,7 @@ fn migrates(host: &Host) {
             runtime.import(image, blobs).await.unwrap();
         }
         let (next, dir) = (incarnation(1, 2), MountDir::open(host.dir.path()).unwrap());
-        runtime.create(next, &on_gvisor(), &disk, &dir).await.unwrap();
+        runtime.create(next, &on_gvisor(), &disk, &[], &dir).await.unwrap();
         runtime.memory_images().unwrap().import_memory(next, &memory).await.unwrap();
         runtime.resume(next).await.unwrap();
 

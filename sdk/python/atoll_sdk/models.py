@@ -63,7 +63,7 @@ class SandboxVolume(Model):
     """Mounts the volume read-only in this sandbox. Other sandboxes can still write to it."""
     subpath: str | None = None
     volume_id: str
-    """The volume's ID or name."""
+    """The volume's ID or name. Append `@latest` to mount a read-only version on any node."""
 
 
 class Sandbox(Model):

@@ -36,7 +36,7 @@ export interface SandboxVolume {
   /** Mounts the volume read-only in this sandbox. Other sandboxes can still write to it. */
   readOnly?: boolean | null
   subpath?: string | null
-  /** The volume's ID or name. */
+  /** The volume's ID or name. Append `@latest` to mount a read-only version on any node. */
   volumeId: string
 }
 

@@ -358,8 +358,9 @@ impl SandboxRecord {
     }
 }
 
-/// Compares two specs, ignoring the fields that can change after creation.
+/// Compares two specs, ignoring the fields that can change after creation, and the versions that it pins.
 fn immutable_fields_match(one: &SandboxSpec, other: &SandboxSpec) -> bool {
-    let SandboxSpec { egress, resources, secrets, .. } = one.clone();
-    *one == SandboxSpec { egress, resources, secrets, ..other.clone() }
+    let SandboxSpec { egress, resources, secrets, volume_versions, .. } = one.clone();
+    one.all_mounts().eq(other.all_mounts())
+        && *one == SandboxSpec { egress, resources, secrets, volume_versions, ..other.clone() }
 }

@@ -89,6 +89,7 @@ impl SandboxRecord {
             env: _,
             kind: _,
             buckets: _,
+            volume_versions: _,
             secrets: _,
             services: _,
             docker: _,

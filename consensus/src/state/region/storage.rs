@@ -9,4 +9,5 @@ pub(super) mod history;
 pub(super) mod history_size;
 pub(super) mod superseded;
 pub(super) mod suspension;
+pub(super) mod volume_versions;
 pub(super) mod volumes;

@@ -22,6 +22,7 @@ mod rule;
 mod stored;
 mod timeouts;
 mod tokens;
+mod volume_versions;
 pub(crate) mod volumes;
 mod warm;
 pub(crate) mod world;

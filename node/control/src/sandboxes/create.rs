@@ -5,7 +5,7 @@ use std::time::Duration;
 use atoll_api::access::Caller;
 use atoll_api::ids::{RegionOrdinal, SandboxId};
 use atoll_api::labels::LabelSettings;
-use atoll_api::sandbox::{Desired, Egress, Link, Phase, RecordKind, SandboxSpec, VolumeMount};
+use atoll_api::sandbox::{Desired, Egress, Link, Phase, RecordKind, SandboxSpec, VersionMount, VolumeMount};
 use atoll_api::secrets::AttachedSecrets;
 use atoll_api::tokens::PreviewToken;
 use atoll_api_rest::BuildProgress;
@@ -43,9 +43,11 @@ impl RegionHandler {
             Some(sandbox) => Some(self.find_linkable(caller, sandbox).await?),
             None => None,
         };
+        let (mounts, volume_versions) = self.mounts(caller, &create.volumes).await?;
         let attachments = Attachments {
             linked_to,
-            mounts: self.mounts(caller, &create.volumes).await?,
+            mounts,
+            volume_versions,
             secrets: resolve_secrets(&self.cluster, caller, &create.secrets).await?,
         };
         let (snapshot_name, snapshot) = match &create.build {
@@ -110,7 +112,7 @@ impl RegionHandler {
         snapshot_name: String,
         snapshot: SnapshotRecord,
     ) -> Result<SandboxView, OpError> {
-        let Attachments { linked_to, mounts, secrets } = attachments;
+        let Attachments { linked_to, mounts, volume_versions, secrets } = attachments;
         let ordinal = self
             .group
             .read(|state| state.ordinal)
@@ -130,6 +132,7 @@ impl RegionHandler {
             are_secrets_replicated: are_secrets_replicated(&self.cluster, &secrets),
             spec: SandboxSpec {
                 kind: RecordKind::Sandbox { volumes: mounts },
+                volume_versions,
                 secrets,
                 ..spec_of(&create, snapshot_name, snapshot.clone())
             },
@@ -137,6 +140,7 @@ impl RegionHandler {
         let admitted = self.cluster.read(|cluster| self.group.read(|region| admit(cluster, region, request)));
         let mut admitted = admitted.map_err(map_create_rejection)?;
         admitted.requested_node = create.node_id;
+        self.prepare_volume_versions(&mut admitted.spec).await?;
         admitted.volume_node =
             self.colocate_volumes(admitted.spec.kind.mounts(), admitted.requirements()).await?;
         let name = |sandbox_id: SandboxId| create.name.clone().unwrap_or_else(|| sandbox_id.to_string());
@@ -318,5 +322,6 @@ pub(crate) fn validate_isolation(
 struct Attachments {
     linked_to: Option<SandboxView>,
     mounts: Vec<VolumeMount>,
+    volume_versions: Vec<VersionMount>,
     secrets: AttachedSecrets,
 }

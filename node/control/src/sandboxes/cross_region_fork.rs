@@ -66,7 +66,7 @@ impl RegionHandler {
     ) -> Result<SandboxView, OpError> {
         let sandbox = SandboxReference::Id(self.find_forkable(caller, sandbox).await?.sandbox_id);
         let (mut view, source) = self.find_disk(caller, &sandbox).await?;
-        if !view.record.spec.kind.mounts().is_empty() {
+        if !view.record.spec.kind.mounts().is_empty() || !view.record.spec.volume_versions.is_empty() {
             return Err(bad_request(format!(
                 "the sandbox mounts volumes, which stay in region {}; omit target, or use a snapshot",
                 self.region

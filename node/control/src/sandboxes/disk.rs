@@ -49,7 +49,7 @@ impl RegionHandler {
         let sandbox = &sandbox;
         let (view, source) = self.find_disk(caller, sandbox).await?;
         // Mounts are not part of a snapshot, so restored processes would lose access to them.
-        let has_mounts = !view.record.spec.kind.mounts().is_empty() || !view.record.spec.buckets.is_empty();
+        let has_mounts = view.record.spec.all_mounts().next().is_some();
         let memory = match memory {
             Some(true) if !has_mounts => self.memory_to_capture(&view.record, None)?,
             _ => MemoryPolicy::Nothing,

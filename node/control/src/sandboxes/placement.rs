@@ -144,6 +144,7 @@ pub(crate) fn map_create_rejection(rejection: CreateRejection) -> OpError {
                 | Reason::OtherArchitecture { .. }
                 | Reason::NoBucketClient
                 | Reason::NoEgressControl
+                | Reason::NoVolumes
                 | Reason::NoIsolation { .. } => OpError::Conflict(message),
                 _ => OpError::NoCapacity(message),
             }

@@ -316,7 +316,8 @@ impl ControlPlane {
         }
     }
 
-    /// Moves the mounts that refer to buckets from `create.volumes` to `create.buckets`, and checks nested mounts.
+    /// Moves the mounts that refer to buckets from `create.volumes` to `create.buckets`, and checks nested mounts
+    /// and versions.
     pub(crate) async fn with_buckets(
         &self,
         caller: &Caller,
@@ -328,6 +329,19 @@ impl ControlPlane {
         let volumes = std::mem::take(&mut create.volumes);
         for spec in volumes.iter().cloned() {
             let bucket = self.bucket_handler.find(caller, &spec.volume);
+            if spec.is_version && bucket.is_some() {
+                return Err(OpError::BadRequest(format!(
+                    "volumes: {} is a bucket, which has no versions; omit @latest",
+                    spec.volume
+                )));
+            }
+            if spec.is_version && !self.cluster.is_upgraded() {
+                return Err(OpError::Conflict(
+                    "volumes: a version cannot be mounted until the cluster's upgrade is complete; \
+                     see `atoll cluster upgrade-status`"
+                        .to_owned(),
+                ));
+            }
             let prefix = format!("{}/", spec.path);
             if let Some(MountSpec { path, .. }) = volumes.iter().find(|inner| inner.path.starts_with(&prefix))
             {
@@ -348,7 +362,7 @@ impl ControlPlane {
                 create.volumes.push(spec);
                 continue;
             };
-            let MountSpec { volume: _, path, sub_path, read_only } = spec;
+            let MountSpec { volume: _, path, sub_path, read_only, is_version: _ } = spec;
             let read_only = read_only || record.read_only;
             let mount = VolumeMount { volume: bucket_id, name: record.name, path, sub_path, read_only };
             create.buckets.push(BucketMount { mount, access: None });

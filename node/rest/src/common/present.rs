@@ -104,6 +104,7 @@ pub(crate) fn sandbox_for(
     let backup_copies = last_backup.map(|last| u32::try_from(last.holders.len()).unwrap_or(u32::MAX));
     let backup_bytes = last_backup.map(|last| last.bytes);
     let is_unresponsive = record.is_unresponsive();
+    let volumes = record.spec.all_mounts().map(volume_mount).collect();
     let isolation = record.isolation();
     let error_cause = error_cause(&record).filter(|_| state == SandboxState::Error);
     let (error_reason, recoverable) = match &record.phase {
@@ -159,10 +160,7 @@ pub(crate) fn sandbox_for(
         last_failover: record.storage.failover.as_ref().map(public_failover),
         parent_id: record.origin.parent,
         linked_sandbox_id: record.spec.link.map(|link| link.to),
-        volumes: {
-            let buckets = record.spec.buckets.iter().map(|bucket| &bucket.mount);
-            record.spec.kind.mounts().iter().chain(buckets).map(volume_mount).collect()
-        },
+        volumes,
         build_info: build.map(build_info),
         auto_stop_interval: record.intervals.auto_stop_minutes,
         auto_pause_interval: record.intervals.auto_pause_minutes,

@@ -39,7 +39,7 @@ pub enum Referrer {
     Snapshot,
     /// A snapshot whose image came from an external registry.
     PulledSnapshot,
-    /// A checkpoint that a sandbox can roll back to, or the memory of a paused sandbox.
+    /// A checkpoint that a sandbox can roll back to, the memory of a paused sandbox, or a volume's version.
     History,
     /// Tags are not in Raft, so a replica includes the tag's record.
     Tag(NameRecord),
@@ -67,7 +67,8 @@ impl Object {
 
 /// The restore points and archives of a region's sandboxes and volumes. Each includes the layers of its base image.
 pub(super) fn disks(state: &RegionState) -> Vec<Object> {
-    state.sandboxes.iter().flat_map(|(sandbox_id, record)| disks_of(*sandbox_id, record)).collect()
+    let disks = state.sandboxes.iter().flat_map(|(sandbox_id, record)| disks_of(*sandbox_id, record));
+    disks.chain(volume_versions(state)).collect()
 }
 
 pub(super) fn disks_of(sandbox_id: SandboxId, record: &SandboxRecord) -> Vec<Object> {
@@ -113,6 +114,17 @@ fn history(record: &SandboxRecord) -> impl Iterator<Item = Object> {
         let object = move |image| Object::new(ObjectKind::Sandbox, &name, image, Referrer::History);
         let replicas = record.durability().copies + 1;
         entry.images().filter_map(object).map(move |object| Object { replicas, ..object })
+    })
+}
+
+/// The versions that sandboxes mount, except for those that are still their volume's restore point.
+pub(super) fn volume_versions(state: &RegionState) -> impl Iterator<Item = Object> {
+    let versions = state.mounted_versions().into_iter();
+    let earlier =
+        versions.filter(|(image, volume)| volume.restore_point().is_none_or(|last| last.image != **image));
+    earlier.filter_map(|(image, volume)| {
+        let object = Object::new(ObjectKind::Volume, &volume.name, image, Referrer::History)?;
+        Some(Object { replicas: volume.durability().copies + 1, ..object })
     })
 }
 

@@ -8,7 +8,7 @@ use atoll_consensus::state::change_log::ChangeCursor;
 use atoll_consensus::state::region::{NodeHealth, RegionState};
 use atoll_runtime::Digest;
 
-use super::objects::{Object, disks_of};
+use super::objects::{Object, disks_of, volume_versions};
 
 /// Each survey also covers this many sandboxes in turn, which finds replicas that were deleted or corrupted.
 const SANDBOXES_PER_TURN: usize = 40;
@@ -24,7 +24,7 @@ pub(super) struct Rotation {
 
 impl Rotation {
     /// Returns the disks of the sandboxes that have changed, that had `degraded` manifests, or whose turn it is. After a
-    /// change to the nodes or their health, returns all disks.
+    /// change to the nodes or their health, returns all disks. The mounted versions of volumes are always included.
     pub(super) fn next(&mut self, state: &RegionState, degraded: &BTreeSet<Digest>) -> Vec<Object> {
         let nodes = Vec::from_iter(state.nodes.iter().map(|(node_id, node)| (*node_id, node.health)));
         let objects_of =
@@ -32,7 +32,7 @@ impl Rotation {
         let changed = state.changed_since(&self.seen).filter(|_| nodes == self.nodes).map(Vec::from_iter);
         self.choose(&state.sandboxes, changed, |id| objects_of(id).any(|it| degraded.contains(&it.manifest)));
         (self.seen, self.nodes) = (state.change_cursor(), nodes);
-        self.surveyed.iter().copied().flat_map(objects_of).collect()
+        self.surveyed.iter().copied().flat_map(objects_of).chain(volume_versions(state)).collect()
     }
 
     fn choose<T>(

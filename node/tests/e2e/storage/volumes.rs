@@ -17,6 +17,7 @@ pub const TESTS: &[TestCase] = &[
     ("volumes_are_colocated_unless_both_are_in_use", colocation),
     ("invalid_volume_requests_are_rejected_with_a_reason", invalid_requests),
     ("volume_is_remounted_after_a_stop", stopped),
+    ("volume_version_is_read_only_and_pinned_on_other_nodes", versions),
     ("volume_and_its_sandboxes_fail_over_together", failover),
 ];
 
@@ -206,6 +207,55 @@ fn stopped(world: &World) {
     world.api(2, Method::POST, &format!("/sandbox/{}/start", user.id), None).expect(200);
 
     assert_eq!(world.exec(0, &user, &format!("cat {DATA}/file")).1, "kept\n");
+}
+
+fn versions(world: &World) {
+    let volume = Volume::new(world, 0, "dataset");
+    let writer = world.create_with(0, volume.mount_at(DATA, None));
+    let write = |text: &str| {
+        let command = format!("sh -c 'umask 077; mkdir -p {DATA}/set; echo {text} > {DATA}/set/file'");
+        assert_eq!(world.exec(0, &writer, &command).0, 0);
+    };
+    let reader = |offset: usize, subpath: Option<&str>| {
+        let node = EU[(writer.owner + offset) % EU.len()];
+        let mount = json!({ "volumeId": "dataset@latest", "mountPath": DATA, "subpath": subpath });
+        let body = json!({ "nodeId": world.cluster.node(node).id, "volumes": [mount] });
+        let reader = world.create_and_wait(0, body);
+        assert_eq!(reader.owner, node);
+        reader
+    };
+    let read =
+        |sandbox: &TestSandbox<'_>, file: &str| world.exec(0, sandbox, &format!("cat {DATA}/{file}")).1;
+    let wait_for = |sandbox: &TestSandbox<'_>, expected: &str| {
+        world.eventually(TIMEOUT, || {
+            let info = world.get(0, &format!("/sandbox/{}", sandbox.id)).expect(200).json();
+            (info["state"] == expected, info)
+        })
+    };
+
+    write("old");
+    let first = reader(1, None);
+    write("new");
+    let second = reader(2, Some("set"));
+
+    assert_eq!([read(&first, "set/file"), read(&second, "file")], ["old\n", "new\n"]);
+    let (code, output) = world.exec(0, &second, &format!("sh -c 'touch {DATA}/other 2>&1'"));
+    assert!(code != 0 && output.contains("Read-only file system"), "{output}");
+
+    // A restart and a fork keep the version.
+    world.api(0, Method::POST, &format!("/sandbox/{}/stop", first.id), None).expect(200);
+    wait_for(&first, "stopped");
+    world.api(0, Method::POST, &format!("/sandbox/{}/start", first.id), None).expect(200);
+    let info = wait_for(&first, "started");
+    assert_eq!(info["volumes"], json!([{ "volumeId": volume.id, "mountPath": DATA, "readOnly": true }]));
+    let fork = world.api(0, Method::POST, &format!("/sandbox/{}/fork", first.id), Some(json!({})));
+    let fork = world.track(&fork.expect(200).json());
+    wait_for(&fork, "started");
+    assert_eq!([read(&first, "set/file"), read(&fork, "set/file")], ["old\n", "old\n"]);
+
+    drop(writer);
+    let refused = world.api(0, Method::DELETE, &format!("/volumes/{}", volume.id), None).expect(409).body;
+    assert!(refused.contains(&second.id), "{refused}");
 }
 
 /// Uses a separate cluster, so that killing a node does not affect other tests.

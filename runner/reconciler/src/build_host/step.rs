@@ -233,7 +233,7 @@ async fn create(
     let mut attempts = 1;
     loop {
         cancellable(cancel, async { Ok(import_image(runtime, &context.store, image).await?) }).await?;
-        match runtime.create(incarnation, spec, image, &mount_dir).await {
+        match runtime.create(incarnation, spec, image, &[], &mount_dir).await {
             Err(RuntimeError::Host(reason)) if attempts < MAX_CREATE_ATTEMPTS => {
                 attempts += 1;
                 tracing::warn!(sandbox_id = %incarnation.sandbox_id, reason, "cannot create the build sandbox; retrying");
@@ -367,6 +367,7 @@ fn spec(
         kind: Default::default(),
         secrets: Default::default(),
         buckets: Default::default(),
+        volume_versions: Vec::new(),
         isolation,
         docker: false,
         services: Default::default(),

@@ -184,7 +184,7 @@ impl HostContext {
         // Check before allocating anything.
         self.admit()?;
         let (holder, name) = (self.config.node_id.to_string(), dir_name(incarnation));
-        let used = LayerStore::used_by(&record.image);
+        let used = record.images().flat_map(LayerStore::used_by).collect();
         let claimed = self.layers.claim_for_sandbox(&holder, &self.config.state_dir, &name, &used);
         claimed.map_err(host("claim a sandbox's layers"))?;
         let dir = parent.join(name);
@@ -247,7 +247,7 @@ impl HostContext {
     ) -> Result<(), RuntimeError> {
         let records: Vec<Record> = sandboxes.iter().map(|(_, sandbox)| sandbox.record()).collect();
         self.kernels.retain_binaries(&records);
-        let used = records.iter().flat_map(|record| LayerStore::used_by(&record.image));
+        let used = records.iter().flat_map(Record::images).flat_map(LayerStore::used_by);
         let holder = self.config.node_id.to_string();
         let (context, budget_bytes) = (&self.config.state_dir, self.config.layers_budget_bytes);
         let freed_bytes = self.layers.collect(&holder, context, &used.collect(), budget_bytes)?;

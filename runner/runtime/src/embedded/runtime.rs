@@ -394,6 +394,7 @@ impl Runtime for EmbeddedRuntime {
         incarnation: Incarnation,
         spec: &RunnerSpec,
         image: &Image,
+        volume_images: &[Image],
         mount_dir: &MountDir,
     ) -> Result<(), RuntimeError> {
         let guard = self.shared.create_locks.lock(incarnation).await;
@@ -401,9 +402,13 @@ impl Runtime for EmbeddedRuntime {
             Err(RuntimeError::NotFound) => {}
             found => return found.map(drop),
         }
+        if volume_images.len() != spec.volume_versions.len() {
+            return Err(RuntimeError::Spec("each volume version needs one image".into()));
+        }
         let record = Record {
             spec: spec.clone(),
             image: image.clone(),
+            volume_images: volume_images.to_vec(),
             mount_dir: StoredMountDir::from_dir(mount_dir).map_err(host("find the node's directory"))?,
             run: None,
             last_exit: None,

@@ -239,6 +239,7 @@ mod tests {
         let record = Record {
             spec: SandboxSpec::new("image", "root", Resources { cpu: 1, memory_gib: 1, disk_gib: 1 }).into(),
             image: Image::named("image"),
+            volume_images: Vec::new(),
             mount_dir: StoredMountDir { path: "/mount".into(), owner: 0 },
             run: None,
             last_exit: None,

@@ -170,8 +170,13 @@ fn launch(
             volumes.push(context.buckets.mount(bucket, owner, user_namespace)?);
         }
     }
+    let versions = record.spec.volume_versions.iter().map(|version| &version.mount);
+    for (mount, image) in versions.clone().zip(&record.volume_images) {
+        let (layers, user) = (context.layer_dirs(image)?, &record.spec.user);
+        volumes.push(volumes::mount_version(&context.mounter, mount, &layers, &root, user, init.root_id)?);
+    }
     let all: Vec<VolumeMount> =
-        mounted.iter().chain(buckets.iter().map(|bucket| &bucket.mount)).cloned().collect();
+        mounted.iter().chain(buckets.iter().map(|bucket| &bucket.mount)).chain(versions).cloned().collect();
     // An outer mount must be attached first, or it would hide the inner one.
     let mut ordered: Vec<(VolumeMount, OwnedFd)> = all.iter().cloned().zip(volumes).collect();
     ordered.sort_by_key(|(mount, _)| volumes::nesting_depth(mount, &all));

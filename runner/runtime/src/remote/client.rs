@@ -347,6 +347,7 @@ impl Runtime for RemoteRuntime {
         incarnation: Incarnation,
         spec: &RunnerSpec,
         image: &Image,
+        volume_images: &[Image],
         mount_dir: &MountDir,
     ) -> Result<(), RuntimeError> {
         let (path, root) = (mount_dir.path(), &self.config.data_dir);
@@ -358,10 +359,14 @@ impl Runtime for RemoteRuntime {
             ))
         })?;
         self.require_support_for(&spec.egress).await?;
+        if !volume_images.is_empty() {
+            self.call_unit(Call::RequireVolumeVersions).await?;
+        }
         self.call_unit(Call::Create {
             which: incarnation.into(),
             spec: Box::new(spec.clone()),
             image: Box::new(image.clone()),
+            volume_images: volume_images.to_vec(),
             mount_dir: mount_dir.to_owned(),
         })
         .await

@@ -269,7 +269,7 @@ mod tests {
             RunnerSpec::from(SandboxSpec::new("i", "u", Resources { cpu: 1, memory_gib: 1, disk_gib: 1 }));
         let mount_dir = MountDir::open(dir.path()).unwrap();
         runtime.set_daemon(FakeDaemon::Silent);
-        runtime.create(incarnation, &spec, &Image::named("i"), &mount_dir).await.unwrap();
+        runtime.create(incarnation, &spec, &Image::named("i"), &[], &mount_dir).await.unwrap();
         runtime.start(incarnation).await.unwrap();
     }
 }

@@ -247,9 +247,9 @@ impl Server {
                 Some(indexed) => Ok(Reply::LayerEvents { events: indexed.layer_events().await? }),
                 None => pending().await,
             },
-            Call::Create { which, spec, image, mount_dir } => {
+            Call::Create { which, spec, image, volume_images, mount_dir } => {
                 let mount_dir = MountDir::beneath(&self.config.node_dir, &mount_dir, self.config.node_uid)?;
-                done(runtime.create(which.into(), &spec, &image, &mount_dir).await)
+                done(runtime.create(which.into(), &spec, &image, &volume_images, &mount_dir).await)
             }
             Call::OpenBuckets { which, buckets } => {
                 let mounts = runtime.bucket_mounts().ok_or(Unsupported::BucketMounts)?;
@@ -364,7 +364,7 @@ impl Server {
                 let stream = runtime.dial(which.into(), port).await?;
                 return Ok(CallOutput::Connected(Reply::Connected, into_fd(stream)?));
             }
-            Call::RequireEgressPolicies => Ok(Reply::Done),
+            Call::RequireEgressPolicies | Call::RequireVolumeVersions => Ok(Reply::Done),
             Call::EgressLog { sandbox_id, after_us } => match runtime.egress_traffic() {
                 Some(traffic) => traffic.egress_log(sandbox_id, after_us).await.map(Reply::EgressLog),
                 None => Ok(Reply::EgressLog(EgressLog::default())),
@@ -471,6 +471,7 @@ fn mutated_sandbox(call: &Call) -> Option<Incarnation> {
         | Call::Lease { .. }
         | Call::Outgoing
         | Call::RequireEgressPolicies
+        | Call::RequireVolumeVersions
         | Call::EgressLog { .. }
         | Call::RecordEgress { .. }
         | Call::OpenBuckets { .. }

@@ -57,6 +57,8 @@ pub(super) enum Call {
         which: WireIncarnation,
         spec: Box<RunnerSpec>,
         image: Box<Image>,
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        volume_images: Vec<Image>,
         /// Relative to the node's data directory.
         mount_dir: PathBuf,
     },
@@ -137,6 +139,8 @@ pub(super) enum Call {
     Outgoing,
     /// Does nothing. A runner that would ignore egress policies rejects this call as unknown.
     RequireEgressPolicies,
+    /// Does nothing. A runner that would ignore the mounts of volume versions rejects this call as unknown.
+    RequireVolumeVersions,
     EgressLog {
         sandbox_id: SandboxId,
         after_us: u64,
@@ -452,6 +456,7 @@ impl Call {
             Call::Lease { .. } => "lease",
             Call::Outgoing => "outgoing",
             Call::RequireEgressPolicies => "require_egress_policies",
+            Call::RequireVolumeVersions => "require_volume_versions",
             Call::EgressLog { .. } => "egress_log",
             Call::RecordEgress { .. } => "record_egress",
             Call::OpenBuckets { .. } => "open_buckets",

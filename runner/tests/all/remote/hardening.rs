@@ -137,7 +137,7 @@ async fn abandoned_wait_releases_its_connection() {
     let mount_dir = MountDir::open(&mount).unwrap();
     // Retry, because a response may arrive before the server releases its connection slot.
     let created =
-        async || runtime.create(id, &spec("image"), &Image::named("image"), &mount_dir).await.is_ok();
+        async || runtime.create(id, &spec("image"), &Image::named("image"), &[], &mount_dir).await.is_ok();
     eventually("the sandbox is created", created).await;
     eventually("it starts", async || runtime.start(id).await.is_ok()).await;
 
@@ -185,7 +185,8 @@ async fn mount_outside_data_dir_is_rejected() {
     let config = RemoteConfig { data_dir: host.dir.path().to_owned(), ..host.server.client() };
     let (runtime, mount_dir) = (RemoteRuntime::new(config), MountDir::open(&outside.join("mount")).unwrap());
 
-    let created = runtime.create(incarnation(1, 1), &spec("image"), &Image::named("image"), &mount_dir).await;
+    let created =
+        runtime.create(incarnation(1, 1), &spec("image"), &Image::named("image"), &[], &mount_dir).await;
 
     assert!(
         matches!(&created, Err(RuntimeError::Host(text)) if text.contains("symbolic link")),

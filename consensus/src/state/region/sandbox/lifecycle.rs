@@ -32,7 +32,7 @@ impl RegionState {
         &mut self,
         sandbox_id: SandboxId,
         pool_id: Option<WarmPoolId>,
-        sandbox: NewSandbox,
+        mut sandbox: NewSandbox,
         initial: InitialPlacement,
         now_ms: u64,
     ) -> ApplyResult {
@@ -56,6 +56,7 @@ impl RegionState {
         }
         self.check_link(&sandbox, pool_id)?;
         self.check_volumes(&sandbox, pool_id)?;
+        self.pin_volume_versions(&mut sandbox)?;
         let share = NodeUsage::of(sandbox.spec.resources, Desired::Running);
         self.check_sandbox_size(sandbox.organization_id, sandbox.spec.resources)?;
         match pool_id {

@@ -88,12 +88,7 @@ impl RegionState {
             return Err(RegionRejection::TooManyVolumes(mounted.len() as u64));
         }
         for mount in mounted {
-            let volume = self.sandboxes.get(&mount.volume).filter(|volume| {
-                volume.is_volume()
-                    && volume.organization_id == sandbox.organization_id
-                    && volume.desired == Desired::Running
-            });
-            let volume = volume.ok_or_else(|| RegionRejection::NoVolume(mount.name.clone()))?;
+            let volume = self.mountable_volume(sandbox.organization_id, mount)?;
             if volume.phase != Phase::Running || volume.placement.node_id != sandbox.node_id {
                 return Err(RegionRejection::VolumeElsewhere(mount.name.clone()));
             }
@@ -101,12 +96,27 @@ impl RegionState {
         Ok(())
     }
 
+    pub(super) fn mountable_volume(
+        &self,
+        organization_id: OrganizationId,
+        mount: &VolumeMount,
+    ) -> Result<&SandboxRecord, RegionRejection> {
+        let volume = self.sandboxes.get(&mount.volume).filter(|volume| {
+            volume.is_volume()
+                && volume.organization_id == organization_id
+                && volume.desired == Desired::Running
+        });
+        volume.ok_or_else(|| RegionRejection::NoVolume(mount.name.clone()))
+    }
+
     /// Rejects deleting a volume that is still mounted.
     pub(crate) fn check_unused(&self, sandbox_id: SandboxId, record: &SandboxRecord) -> ApplyResult {
         if !record.is_volume() {
             return Ok(());
         }
-        match summarize_names(self.users_of(sandbox_id).map(|(_, user)| user.name.as_str())) {
+        let users = self.users_of(sandbox_id).map(|(_, user)| user);
+        let users = users.chain(self.version_users_of(sandbox_id, record));
+        match summarize_names(users.map(|user| user.name.as_str())) {
             None => Ok(()),
             Some(users) => Err(RegionRejection::VolumeInUse(users)),
         }

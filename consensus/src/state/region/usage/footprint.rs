@@ -109,8 +109,7 @@ pub(crate) fn stored_bytes(record: &SandboxRecord) -> usize {
 }
 
 fn record_bytes(spec: &SandboxSpec, labels: &BTreeMap<String, String>) -> usize {
-    let mounts = spec.kind.mounts().iter().chain(spec.buckets.iter().map(|bucket| &bucket.mount));
-    let paths = mounts.flat_map(|mount| [&mount.path, &mount.sub_path]);
+    let paths = spec.all_mounts().flat_map(|mount| [&mount.path, &mount.sub_path]);
     let others = spec.entrypoint.iter().chain(spec.secrets.texts()).chain(paths);
     let services: usize = spec.services.specs.iter().map(service_bytes).sum();
     services + map_bytes(labels) + map_bytes(&spec.env) + egress_bytes(&spec.egress) + text_bytes(others)

@@ -42,6 +42,9 @@ impl Mover {
             if let Some(saved) = &record.storage.last_restore_point {
                 self.replicator.prepare_start(to, &saved.image).await?;
             }
+            for version in &record.spec.volume_versions {
+                self.replicator.prepare_start(to, &version.image).await?;
+            }
         }
 
         let started = Instant::now();

@@ -39,6 +39,14 @@ pub fn mounts(fields: MountFields, requested: Vec<SandboxVolume>) -> Result<Vec<
     }
     let mounts = requested.into_iter().map(|requested| {
         let SandboxVolume { volume_id, mount_path, subpath, read_only } = requested;
+        // Names cannot contain `@`. A suffix works in every client, whereas a new field would not.
+        let (volume_id, is_version) = match volume_id.split_once('@') {
+            None => (volume_id.as_str(), false),
+            Some((volume_id, "latest")) => (volume_id, true),
+            Some((_, version)) => {
+                return Err(invalid(format!("the version must be latest, not {version:?}")));
+            }
+        };
         if volume_id.is_empty() {
             return Err(invalid(format!("{volume_field} is required: an ID or a name")));
         }
@@ -57,8 +65,8 @@ pub fn mounts(fields: MountFields, requested: Vec<SandboxVolume>) -> Result<Vec<
         let sub_path = normalize(&raw_subpath).ok_or_else(|| {
             invalid(format!("subpath {raw_subpath:?} must be a path within the volume, without . and .."))
         })?;
-        let (volume, read_only) = (SandboxReference::parse(&volume_id), read_only.unwrap_or_default());
-        Ok(MountSpec { volume, path, sub_path, read_only })
+        let read_only = is_version || read_only.unwrap_or_default();
+        Ok(MountSpec { volume: SandboxReference::parse(volume_id), path, sub_path, read_only, is_version })
     });
     let mounts = mounts.collect::<Result<Vec<_>, _>>()?;
     let paths: BTreeSet<&str> = mounts.iter().map(|mount| mount.path.as_str()).collect();
@@ -104,6 +112,20 @@ mod tests {
                 .unwrap();
         assert_eq!((&*mounts[0].path, &*mounts[0].sub_path), ("/mnt/data", "a/b"));
         assert_eq!((&*mounts[1].path, &*mounts[1].sub_path), ("/home/x", ""));
+    }
+
+    #[test]
+    fn the_suffix_latest_selects_a_read_only_version() {
+        let parse = |volume_id: &str| {
+            let requested = SandboxVolume { volume_id: volume_id.into(), ..volume_at("/a", None) };
+            let mount = mounts(FIELDS, vec![requested]).ok()?.remove(0);
+            Some((mount.volume, mount.is_version, mount.read_only))
+        };
+        let data = || SandboxReference::Name("data".into());
+
+        assert_eq!(parse("data"), Some((data(), false, false)));
+        assert_eq!(parse("data@latest"), Some((data(), true, true)));
+        assert_eq!(["data@", "data@1", "@latest"].map(parse), [None, None, None]);
     }
 
     #[test]

@@ -87,7 +87,8 @@ pub(crate) fn parse(body: CreateBody) -> Result<CreateSandbox, ApiError> {
     let node_id = non_empty(node_id)
         .map(|id| id.parse::<NodeId>().map_err(|error| ApiError::Invalid(format!("nodeId: {error}"))))
         .transpose()?;
-    let has_volumes = volumes.as_ref().is_some_and(|volumes| !volumes.is_empty());
+    let volumes = validate::mounts(MOUNT_FIELDS, volumes.unwrap_or_default())?;
+    let has_volumes = volumes.iter().any(|mount| !mount.is_version);
     if node_id.is_some() && (has_volumes || linked_to.is_some() || queue_timeout.is_some()) {
         return Err(ApiError::Invalid(
             "nodeId cannot be combined with volumes, linkedSandbox or queueTimeout".to_owned(),
@@ -138,7 +139,7 @@ pub(crate) fn parse(body: CreateBody) -> Result<CreateSandbox, ApiError> {
             .map(|minutes| validate::queue_minutes("queueTimeout", minutes))
             .transpose()?,
         linked_to,
-        volumes: validate::mounts(MOUNT_FIELDS, volumes.unwrap_or_default())?,
+        volumes,
         buckets: Vec::new(),
         secrets: secrets.into(),
         header_rules: Vec::new(),

@@ -116,7 +116,7 @@ async fn test(
     let (blob, hello) = blocking(write).await?;
 
     runtime.import(&image, vec![(digest, blob)]).await?;
-    runtime.create(incarnation, &spec, &image, &MountDir::open(dir)?).await?;
+    runtime.create(incarnation, &spec, &image, &[], &MountDir::open(dir)?).await?;
     runtime.start(incarnation).await?;
     let live = runtime.running(incarnation).await.ok();
     let reached =

@@ -27,6 +27,9 @@ const FILE: &str = "record.json";
 pub(crate) struct Record {
     pub(crate) spec: RunnerSpec,
     pub(crate) image: Image,
+    /// The images of `spec.volume_versions`, in that order.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) volume_images: Vec<Image>,
     pub(crate) mount_dir: StoredMountDir,
     pub(crate) run: Option<Run>,
     /// How the last run ended.
@@ -127,6 +130,11 @@ pub(crate) enum Durability {
 }
 
 impl Record {
+    /// Returns every image whose layers the sandbox mounts.
+    pub(crate) fn images(&self) -> impl Iterator<Item = &Image> {
+        self.volume_images.iter().chain([&self.image])
+    }
+
     /// Returns the binaries that the next run must use, or `None` if it starts new processes.
     pub(crate) fn saved_programs(&self, mode: StartMode) -> Option<&BinaryVersions> {
         self.programs.as_ref().filter(|_| mode == StartMode::Restore)

@@ -76,6 +76,7 @@ impl Template {
             dir_redirects,
             kind,
             buckets,
+            volume_versions,
             docker,
             isolation: _,
             // `Record::image` describes the image.
@@ -92,7 +93,7 @@ impl Template {
             link: _,
             organization_id: _,
         } = record.spec;
-        if !kind.is_plain_sandbox() || !buckets.is_empty() || docker {
+        if !kind.is_plain_sandbox() || !buckets.is_empty() || !volume_versions.is_empty() || docker {
             return None;
         }
         let defaults = RunnerSpec::from(SandboxSpec::new("standby", "root", resources));
@@ -226,6 +227,7 @@ impl Placeholder {
         let record = Record {
             spec,
             image,
+            volume_images: Vec::new(),
             mount_dir,
             run: None,
             last_exit: None,

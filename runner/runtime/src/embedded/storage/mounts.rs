@@ -155,6 +155,36 @@ impl Mounter {
         })
     }
 
+    /// Like [`Mounter::with_merged`], with the ID mapping of `user_namespace`. The tree is attached, because kernels
+    /// before 6.15 cannot clone a directory of a detached mount.
+    pub(crate) fn with_mapped<T: Send>(
+        &self,
+        layers: &[PathBuf],
+        user_namespace: BorrowedFd<'_>,
+        root_id: u32,
+        inspect: impl FnOnce(&Path) -> T + Send,
+    ) -> io::Result<T> {
+        // On a separate thread, because it changes its working directory.
+        std::thread::scope(|scope| {
+            let thread = scope.spawn(|| {
+                let scratch = self.scratch.join(self.next.fetch_add(1, Ordering::Relaxed).to_string());
+                let mut attached = Attached { root: scratch, mount_points: Vec::new() };
+                // A read-only overlay needs at least two lower directories.
+                fs::create_dir_all(attached.root.join("empty"))?;
+                let mut lower = "lowerdir=".to_owned();
+                for (number, layer) in layers.iter().rev().enumerate() {
+                    attached.attach(&idmapped(layer, 0, user_namespace)?, &number.to_string())?;
+                    lower += &format!("{number}:");
+                }
+                sys::unshare(libc::CLONE_FS)?;
+                std::env::set_current_dir(&attached.root)?;
+                let options = RootOptions::new(false).values;
+                Ok(inspect(&attached.overlay("root", &(lower + "empty"), options, root_id)?))
+            });
+            thread.join().unwrap_or_else(|_| Err(io::Error::other("stacking the layers panicked")))
+        })
+    }
+
     /// Mounts the overlay on kernels that require attached layers and limit options to one page. Short
     /// relative names let the maximum number of layers fit. `layers` is ordered highest first.
     fn stack_attached(

@@ -4,6 +4,8 @@
 //! under [`VOLUME_DIR`], so they are checkpointed, moved and size-limited like any sandbox's. Other sandboxes
 //! mount that directory directly. The volume's own processes never read it, because their overlay would not
 //! see the changes.
+//!
+//! A read-only version of a volume is an overlay of the layers of one of its restore points, on any host.
 
 use std::fs::{self, Permissions};
 use std::io::{self, Read};
@@ -90,22 +92,44 @@ pub(crate) fn mounts(
     if requested.is_empty() {
         return Ok(Vec::new());
     }
-    let user_id = user_id(root, user).map_err(host("find a sandbox's user"))?;
-    let userns =
-        create_user_namespace(&id_map(root_id, user_id)).map_err(host("create a volume's ID mapping"))?;
+    let userns = owner_mapping(root, user, root_id)?;
     // A read-only mount may need a directory that a writable mount creates.
     for (requested, dir) in requested.iter().zip(dirs).filter(|(requested, _)| !requested.read_only) {
-        open_source(requested, dir)?;
+        open_source(requested, &data_dir(dir))?;
     }
     let mounts = requested.iter().zip(dirs).map(|(requested, dir)| {
-        idmapped(&open_source(requested, dir)?, userns.as_fd(), requested.read_only)
+        bind(&open_source(requested, &data_dir(dir))?, Some(userns.as_fd()), requested.read_only)
             .map_err(host("mount a volume"))
     });
     mounts.collect()
 }
 
-fn open_source(requested: &VolumeMount, dir: &Path) -> Result<OwnedFd, RuntimeError> {
-    open(data_dir(dir), DIR_FLAGS, Mode::empty())
+/// Creates a detached, read-only mount of the volume version with these `layers` (lowest first). Each sandbox needs its
+/// own overlay for its ID mapping, but all of them read the layers' files and therefore share their page cache.
+pub(crate) fn mount_version(
+    mounter: &Mounter,
+    requested: &VolumeMount,
+    layers: &[PathBuf],
+    root: &OwnedFd,
+    user: &str,
+    root_id: u32,
+) -> Result<OwnedFd, RuntimeError> {
+    let userns = owner_mapping(root, user, root_id)?;
+    let mount = mounter.with_mapped(layers, userns.as_fd(), root_id, |merged| {
+        let source = open_source(requested, &merged.join(VOLUME_DIR))?;
+        bind(&source, None, true).map_err(host("mount a volume's version"))
+    });
+    mount.map_err(host("stack the layers of a volume's version"))?
+}
+
+/// Returns the user namespace that maps [`OWNER`] to the sandbox's user.
+fn owner_mapping(root: &OwnedFd, user: &str, root_id: u32) -> Result<OwnedFd, RuntimeError> {
+    let user_id = user_id(root, user).map_err(host("find a sandbox's user"))?;
+    create_user_namespace(&id_map(root_id, user_id)).map_err(host("create a volume's ID mapping"))
+}
+
+fn open_source(requested: &VolumeMount, data_dir: &Path) -> Result<OwnedFd, RuntimeError> {
+    open(data_dir, DIR_FLAGS, Mode::empty())
         .and_then(|volume| open_subdir(volume, &requested.sub_path, requested.read_only))
         .map_err(|error| match error {
             Errno::LOOP | Errno::NOTDIR | Errno::XDEV | Errno::NOENT => RuntimeError::Spec(format!(
@@ -152,13 +176,13 @@ pub(crate) fn open_subdir(volume: OwnedFd, sub_path: &str, read_only: bool) -> R
     Ok(current)
 }
 
-fn idmapped(volume_dir: &OwnedFd, userns: BorrowedFd<'_>, read_only: bool) -> io::Result<OwnedFd> {
+fn bind(volume_dir: &OwnedFd, userns: Option<BorrowedFd<'_>>, read_only: bool) -> io::Result<OwnedFd> {
     let flags =
         OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::AT_EMPTY_PATH;
     let mount = open_tree(volume_dir, "", flags)?;
     let mut attributes = MountAttrFlags::MOUNT_ATTR_NOSUID | MountAttrFlags::MOUNT_ATTR_NODEV;
     attributes.set(MountAttrFlags::MOUNT_ATTR_RDONLY, read_only);
-    sys::mount_setattr(&mount, u64::from(attributes.bits()), Some(userns), false)?;
+    sys::mount_setattr(&mount, u64::from(attributes.bits()), userns, false)?;
     // Without loop devices, a volume is a part of the state directory.
     sys::allow_exec(&mount)?;
     Ok(mount)
@@ -229,6 +253,11 @@ pub(super) fn create_user_namespace(map: &str) -> io::Result<OwnedFd> {
 
 #[cfg(test)]
 mod tests {
+    use std::os::fd::AsRawFd;
+    use std::os::unix::fs::MetadataExt;
+
+    use atoll_api::ids::{RegionOrdinal, SandboxId};
+
     use super::*;
 
     #[test]
@@ -237,6 +266,42 @@ mod tests {
         assert_eq!(find_uid(passwd, "root"), Some(0));
         assert_eq!(find_uid(passwd, "user"), Some(1001));
         assert_eq!((find_uid(passwd, "broken"), find_uid(passwd, "other")), (None, None));
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn a_version_merges_its_layers_read_only_for_the_sandboxs_user() {
+        const ROOT_ID: u32 = 1 << 30;
+        let dir = tempfile::tempdir().unwrap();
+        let layers = [("base", "hidden"), ("first", "old"), ("second", "new")].map(|(layer, file)| {
+            let subdir = dir.path().join(layer).join("volume/set");
+            fs::create_dir_all(&subdir).unwrap();
+            fs::write(subdir.join(file), layer).unwrap();
+            std::os::unix::fs::chown(subdir.join(file), Some(OWNER), Some(OWNER)).unwrap();
+            dir.path().join(layer)
+        });
+        lsetxattr(layers[1].join(VOLUME_DIR), OPAQUE_XATTR, b"y", XattrFlags::empty()).unwrap();
+        std::os::unix::fs::symlink("..", layers[2].join("volume/link")).unwrap();
+        let mounter = Mounter::new(dir.path().join("scratch"), false);
+        let root = open(dir.path(), DIR_FLAGS, Mode::empty()).unwrap();
+        let mount = |sub_path: &str| {
+            let volume = SandboxId::new(RegionOrdinal::new(0).unwrap(), [1; 14]);
+            let (name, path, sub_path) = ("data".into(), "/data".into(), sub_path.into());
+            let requested = VolumeMount { volume, name, path, sub_path, read_only: true };
+            mount_version(&mounter, &requested, &layers, &root, "7", ROOT_ID)
+        };
+
+        let mounted = mount("set").unwrap();
+
+        let path = PathBuf::from(format!("/proc/self/fd/{}", mounted.as_raw_fd()));
+        let contents = ["hidden", "old", "new"].map(|file| fs::read_to_string(path.join(file)).ok());
+        assert_eq!(contents, [None, Some("first".into()), Some("second".into())]);
+        assert_eq!(fs::metadata(path.join("old")).unwrap().uid(), ROOT_ID + 7);
+        assert_eq!(fs::write(path.join("old"), "").unwrap_err().kind(), io::ErrorKind::ReadOnlyFilesystem);
+        for sub_path in ["missing", "link"] {
+            assert!(matches!(mount(sub_path), Err(RuntimeError::Spec(_))), "{sub_path}");
+        }
+        assert_eq!(fs::read_dir(dir.path().join("scratch")).unwrap().count(), 0);
     }
 
     #[test]
