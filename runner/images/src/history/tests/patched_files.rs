@@ -9,6 +9,11 @@ use crate::store::{ConfigChange, Progress, StoreError};
 
 /// Stores a layer that patches `a` to `content`, and links `b` to it. Only capital letters are stored.
 async fn patch_layer(store: &Store, content: &str) -> Layer {
+    renaming_layer(store, "a", "a", content).await
+}
+
+/// Like [`patch_layer`], but the patch is at `path`, and the layer removes a different `base`.
+async fn renaming_layer(store: &Store, base: &str, path: &str, content: &str) -> Layer {
     let (size, result) = (content.len() as u64, content.to_lowercase().into_bytes());
     let [stored, inherited] = [u8::is_ascii_uppercase, u8::is_ascii_lowercase].map(|is_wanted| {
         SparseMap(coalesce(
@@ -18,10 +23,13 @@ async fn patch_layer(store: &Store, content: &str) -> Layer {
     let hashes = hash_blocks(size, &[(0, size)], |_, buffer| result.as_slice().read_exact(buffer)).unwrap();
     let mut data = content.matches(char::is_uppercase).collect::<String>().to_lowercase().into_bytes();
     data.extend(file_digest(size, hashes).as_bytes());
-    let patch = Some(FilePatch { base: b"a".to_vec(), inherited });
+    let patch = Some(FilePatch { base: base.into(), inherited });
     let mut bytes = Vec::new();
     let mut tar = TarWriter::new(&mut bytes);
-    let head = EntryHeader { size, sparse: Some(stored), patch, ..EntryHeader::marker(b"a") };
+    if base != path {
+        tar.append(&EntryHeader::marker(format!(".wh.{base}").as_bytes()), None).unwrap();
+    }
+    let head = EntryHeader { size, sparse: Some(stored), patch, ..EntryHeader::marker(path.as_bytes()) };
     tar.append_stored(&head, data.as_slice()).unwrap();
     tar.append(&EntryHeader { kind: Type::HardLink, link: head.path, ..EntryHeader::marker(b"b") }, None)
         .unwrap();
@@ -56,6 +64,25 @@ async fn any_range_can_be_merged_and_then_flattened() {
         }
         let files = describe(&store, &merge(&store, &flat).await.unwrap()[0]).await;
         assert_eq!(files, ".wh.a b=jgikelm image=1", "{start}..{end}");
+    }
+}
+
+#[tokio::test]
+async fn a_renamed_file_keeps_its_base_through_merging_and_pruning() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = store(&dir);
+    let mut all = layers(&store, &["image=1", &format!("a=abcdef{}", "x".repeat(1 << 20))]).await;
+    for (base, path, content) in [("a", "c", "aGHdef"), ("c", "d", "agIdef"), ("d", "a", "JgidefK")] {
+        all.push(renaming_layer(&store, base, path, content).await);
+    }
+    all.extend(layers(&store, &[".wh.a"]).await);
+    for (start, end) in (1..6).flat_map(|start| (start + 1..=6).map(move |end| (start, end))) {
+        let merged = [&all[..start], &merge(&store, &all[start..end]).await.unwrap(), &all[end..]].concat();
+        let pruned = prune_layers(&store, &merged, |_| true).await.unwrap().unwrap_or(merged);
+        let flat = flatten_layers(&store, &pruned).await.unwrap();
+
+        let files = describe(&store, &merge(&store, &flat).await.unwrap()[0]).await;
+        assert_eq!(files, ".wh.a b=jgidefk .wh.c .wh.d image=1", "{start}..{end}");
     }
 }
 

@@ -8,6 +8,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
+use rustix::fs::{AtFlags, StatxFlags, statx};
 use serde::{Deserialize, Serialize};
 
 use super::assembly::verified_base;
@@ -18,7 +19,7 @@ use crate::layer_tar::patch::{
     BLOCK_BYTES, BlockHash, FilePatch, Region, block_region, coalesce, file_digest, hash_blocks, intersect,
     stored_regions, subtract,
 };
-use crate::layer_tar::{EntryHeader, SparseMap, TarWriter};
+use crate::layer_tar::{EntryHeader, SparseMap, TarWriter, escape_path};
 
 pub(super) const FILE_BYTES_MIN: u64 = 8 << 20;
 /// A base is looked up by its path on the host, which must stay below `PATH_MAX`.
@@ -36,6 +37,28 @@ pub(super) struct BlockTable {
     /// The last checkpoint that may have relied on write tracking, or 0.
     #[serde(default)]
     pub(super) tracked_in: u32,
+    #[serde(default)]
+    pub(super) file_id: Option<FileId>,
+    #[serde(default)]
+    rename: Option<Rename>,
+}
+
+/// An inode number and a creation time. It only suggests a base, whose blocks are compared like any others.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(super) struct FileId(u64, i64, u32);
+
+impl FileId {
+    pub(super) fn of(file: &File) -> Option<FileId> {
+        let stat = statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::INO | StatxFlags::BTIME).ok()?;
+        Some(FileId(stat.stx_ino, stat.stx_btime.tv_sec, stat.stx_btime.tv_nsec))
+    }
+}
+
+/// The checkpoints before `checkpoint` have a table's blocks at `old_path`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Rename {
+    checkpoint: u32,
+    old_path: Vec<u8>,
 }
 
 impl BlockTable {
@@ -45,7 +68,28 @@ impl BlockTable {
         let blocks = BlockList::new(
             hashes.into_iter().map(|(number, hash)| Block { number, hash, since: 0 }).collect(),
         );
-        Some(BlockTable { size, blocks, baseline: None, tracked_in: 0 })
+        Some(BlockTable { size, blocks, baseline: None, tracked_in: 0, file_id: None, rename: None })
+    }
+
+    /// Returns this table of `old_path` as the table of the path that its file has from `checkpoint` on.
+    pub(super) fn renamed(&self, old_path: &[u8], checkpoint: u32) -> BlockTable {
+        // Only one old path is recorded, so the checkpoints before an earlier rename can no longer be a base.
+        let earliest = self.rename.as_ref().map_or(0, |rename| rename.checkpoint);
+        let blocks = self.blocks.iter().map(|block| Block { since: block.since.max(earliest), ..*block });
+        BlockTable {
+            blocks: BlockList::new(blocks.collect()),
+            baseline: self.baseline.clone(),
+            rename: Some(Rename { checkpoint, old_path: old_path.to_vec() }),
+            ..*self
+        }
+    }
+
+    /// Returns the path at which checkpoint `from` has the blocks, if the file was renamed later.
+    pub(super) fn old_path(&self, from: u32) -> Option<&[u8]> {
+        self.rename
+            .as_ref()
+            .filter(|rename| from < rename.checkpoint)
+            .map(|rename| rename.old_path.as_slice())
     }
 
     /// Returns the blocks of `file` that are known to still have their saved content.
@@ -148,7 +192,8 @@ impl LargeFile<'_> {
             Some(before) if head.patch.is_some() && before.baseline.is_some() => number,
             _ => 0,
         };
-        Ok(BlockTable { size, blocks, baseline, tracked_in })
+        let rename = self.before.and_then(|before| before.rename.clone());
+        Ok(BlockTable { size, blocks, baseline, tracked_in, file_id: FileId::of(self.file), rename })
     }
 
     /// Returns the header of a patch and its inherited blocks, or `None` to write the whole file.
@@ -170,7 +215,7 @@ impl LargeFile<'_> {
         let head = EntryHeader {
             sparse: Some(SparseMap(intersect(&data, &regions(&changed)))),
             patch: Some(FilePatch {
-                base: self.head.path.clone(),
+                base: before.old_path(self.from).map_or_else(|| self.head.path.clone(), escape_path),
                 inherited: SparseMap(regions(&inherited)),
             }),
             ..self.head.clone()

@@ -376,7 +376,11 @@ impl<W: Write> Walk<'_, W> {
     ) -> io::Result<()> {
         // A snapshot stores the whole file in this layer.
         self.budget.charge(head)?;
-        let (before, number) = (self.builder.before.tables.get(path), self.builder.current.number);
+        let number = self.builder.current.number;
+        let renamed =
+            (changed == number).then(|| self.builder.renamed_table(path, file, head.size)).flatten();
+        let before = renamed.as_ref().or(self.builder.before.tables.get(path));
+        self.patch_list_bytes += before.and_then(|table| table.old_path(self.from)).map_or(0, <[u8]>::len);
         let may_inherit = before.is_none()
             && self.mode.reads_content()
             && (self.from == 0 || !self.builder.before.covers(path));

@@ -5,7 +5,9 @@
 //! rename, link and attribute change updates the ctime, and no process can set it back. The index also
 //! records removals, because a layer needs a whiteout for each.
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::fs::File;
 use std::ops::{Deref, RangeInclusive};
 use std::sync::Arc;
 
@@ -13,7 +15,7 @@ use rustix::fs::Stat;
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::blocks::BlockTable;
+use super::blocks::{BlockTable, FileId};
 use super::overlay::{join, split};
 
 /// Sentinel ctime for an entry that could have changed again within the same timestamp. It never matches a
@@ -202,12 +204,14 @@ pub(super) struct IndexBuilder<'a> {
     /// Entries changed since this time could change again without a new ctime. File timestamps are coarse,
     /// and writes to a dirty mapped page are not noticed until writeback.
     racy_since_ns: i64,
+    /// The paths of the tables in `before`.
+    table_paths: OnceCell<HashMap<FileId, &'a [u8]>>,
 }
 
 impl<'a> IndexBuilder<'a> {
     pub(super) fn new(before: &'a Index, racy_since_ns: i64) -> IndexBuilder<'a> {
         let current = Index { number: before.number.saturating_add(1), ..Index::default() };
-        IndexBuilder { before, current, racy_since_ns }
+        IndexBuilder { before, current, racy_since_ns, table_paths: OnceCell::new() }
     }
 
     /// Returns the new index entry for a file. `force_changed` means that lower layers are hidden, so it must
@@ -232,6 +236,21 @@ impl<'a> IndexBuilder<'a> {
             changed: self.current.number,
             size: Some(stat.st_size),
         })
+    }
+
+    /// Returns a table for a file of `size` bytes at `path`, if the last checkpoint has that file at another path.
+    pub(super) fn renamed_table(&self, path: &[u8], file: &File, size: u64) -> Option<BlockTable> {
+        let (tables, file_id) = (&self.before.tables, FileId::of(file)?);
+        let replaced = tables.get(path);
+        if replaced.is_some_and(|table| table.file_id == Some(file_id)) {
+            return None;
+        }
+        let list =
+            || tables.iter().filter_map(|(path, table)| Some((table.file_id?, path.as_slice()))).collect();
+        let old_path = *self.table_paths.get_or_init(list).get(&file_id)?;
+        // If only the beginning of a new version was saved, the version that it replaces may be the better base.
+        let table = tables.get(old_path).filter(|table| replaced.is_none() || table.size > size / 2)?;
+        Some(table.renamed(old_path, self.current.number))
     }
 
     /// Adds the directories and block tables that a walk has skipped, because they have not changed after checkpoint

@@ -5,7 +5,7 @@ mod tracked;
 
 use std::os::unix::fs::FileExt;
 
-use rustix::fs::{FallocateFlags, fallocate};
+use rustix::fs::{CWD, FallocateFlags, RenameFlags, fallocate, renameat_with};
 
 use self::tracked::Tracked;
 use super::super::blocks::FILE_BYTES_MIN;
@@ -109,6 +109,13 @@ impl Disk {
         if blobs.is_empty() { Ok(()) } else { store.import_image(&image, &blobs) }
     }
 
+    /// Returns the path and the base of each patch in the top layer.
+    fn patches(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
+        let mut tar = TarReader::with_patches(self.layers.last().unwrap().2.as_slice());
+        let entries = std::iter::from_fn(|| tar.next_entry().unwrap());
+        entries.filter_map(|entry| Some((entry.path, entry.patch?.base))).collect()
+    }
+
     fn unpacked(&self, level: usize) -> PathBuf {
         self.fixture.store.path(&self.layers[level].1.diff_id).unwrap()
     }
@@ -194,7 +201,8 @@ fn mutate(rng: &mut StdRng, root: &Path) {
             fs::write(&path, rng.random::<[u8; 31]>().repeat(12_000)).unwrap();
             open(&path).set_len(FILE_BYTES_MIN).unwrap();
         }
-        0 => drop(fs::rename(path, other)),
+        0 | 4 | 5 => drop(fs::rename(path, other)),
+        6 => drop(renameat_with(CWD, path, CWD, other, RenameFlags::EXCHANGE)),
         1 => drop(fs::remove_file(&other).and_then(|()| fs::hard_link(path, other))),
         2 => fs::remove_file(path).unwrap(),
         3 => drop(remove_tree(&root.join("b")).and_then(|()| fs::rename(root.join("a"), root.join("b")))),
@@ -204,7 +212,7 @@ fn mutate(rng: &mut StdRng, root: &Path) {
 
 fn check_random_states(states: u64) {
     let first: u64 = std::env::var("ATOLL_PATCH_SEED").map_or(0, |seed| seed.parse().unwrap());
-    let mut patched = 0;
+    let (mut patched, mut renamed) = (0, 0);
     for seed in first..first + states / STATES_PER_SEED {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut disk = if seed % 4 == 1 { Disk::new() } else { Disk::with_tracking() };
@@ -232,6 +240,7 @@ fn check_random_states(states: u64) {
             let is_patched = has_patches(&file_of(&disk.layers.last().unwrap().2)).unwrap();
             assert!(!is_patched || format == LayerFormat::Patches);
             patched += u64::from(is_patched);
+            renamed += u64::from(disk.patches().iter().any(|(path, base)| path != base));
             // Sometimes restore on a new node. This also bounds the size of the store.
             if state % 8 == 0 {
                 remove_tree(&disk.fixture.store.dir).unwrap();
@@ -241,6 +250,7 @@ fn check_random_states(states: u64) {
         }
     }
     assert!(patched > states / 4, "only {patched} of {states} saves had patches");
+    assert!(renamed > states / 20, "only {renamed} of {states} saves had patches of renamed files");
 }
 
 #[test]
@@ -265,6 +275,33 @@ fn a_small_change_stores_one_block_and_a_chain_is_assembled_once() {
 
     let copied = [1, 2, 3].map(|level| assembly::assembled_bytes(disk.unpacked(level).parent().unwrap()));
     assert_eq!(copied, [0, 0, FILE_BYTES_MIN - BLOCK_BYTES]);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_renamed_file_refers_to_its_path_in_the_retained_layers() {
+    let mut disk = Disk::with_patches(0);
+    fs::create_dir(disk.root.join("a")).unwrap();
+    // Each step has the file's new path, the number of layers to merge, and whether the file is stored whole.
+    let steps = [
+        (".wh.db", 0, false),
+        (".wh.db", 1, false),
+        (".wh.db", 0, false),
+        ("a/db", 0, false),
+        ("a/db", 2, false),
+        ("a/db", 2, true),
+    ];
+    let mut old_path = "db";
+    for (step, (path, merged, is_whole)) in steps.into_iter().enumerate() {
+        fs::rename(disk.root.join(old_path), disk.root.join(path)).unwrap();
+        old_path = path;
+        open(&disk.root.join(path)).write_all_at(&[step as u8], 0).unwrap();
+
+        disk.save(LayerFormat::Patches, merged, ReadMode::Quiesced, || ()).unwrap();
+
+        assert_eq!(disk.layers.last().unwrap().1.blob_bytes > 2 * BLOCK_BYTES, is_whole, "step {step}");
+        disk.assert_restores(&format!("step {step}"));
+    }
 }
 
 #[test]

@@ -125,6 +125,18 @@ fn only_written_blocks_are_read_except_after_lost_events_or_a_restart() {
 
 #[test]
 #[ignore = "needs root"]
+fn a_renamed_file_is_not_read_again() {
+    let mut disk = Disk::with_tracked_database();
+    fs::rename(disk.root.join("db"), disk.root.join(".wh.db")).unwrap();
+
+    assert_eq!(disk.blocks_to_read(), 0);
+    disk.save_quiesced();
+    assert_eq!(disk.patches().len(), 1);
+    disk.assert_restores("the rename");
+}
+
+#[test]
+#[ignore = "needs root"]
 fn a_dropped_write_fails_the_comparison_and_the_background_check() {
     let mut disk = Disk::with_tracked_database();
     disk.commit_row(10);
