@@ -21,7 +21,11 @@ use crate::layer_tar::patch::{
 };
 use crate::layer_tar::{EntryHeader, SparseMap, TarWriter, escape_path};
 
+/// A file of this size gets a table at its first save, and its writes are tracked.
 pub(super) const FILE_BYTES_MIN: u64 = 8 << 20;
+/// A file of this size gets a table once it is edited in place, like a write-ahead log. A smaller file must stay whole,
+/// because a diff of checkpoints reads its stored bytes as text.
+pub(super) const EDITED_FILE_BYTES_MIN: u64 = (1 << 20) + 1;
 /// A base is looked up by its path on the host, which must stay below `PATH_MAX`.
 const PATH_BYTES_MAX: usize = 2048;
 /// A patch inherits at least the file's blocks divided by this. Less would not justify keeping the base.
@@ -111,14 +115,15 @@ impl BlockTable {
 }
 
 /// Returns whether a regular file gets a [`BlockTable`].
-pub(super) fn is_patchable(head: &EntryHeader) -> bool {
+pub(super) fn is_patchable(head: &EntryHeader, is_edited: impl FnOnce() -> bool) -> bool {
     // Assembling a file writes to it, which can clear these privileges.
     let is_privileged =
         head.mode & 0o6000 != 0 || head.xattrs.iter().any(|(name, _)| name == b"security.capability");
     // Each region costs the hash of a whole block.
     let regions_max = (head.stored_bytes() + FILE_BYTES_MIN) / BLOCK_BYTES;
     let is_scattered = head.sparse.as_ref().is_some_and(|map| map.0.len() as u64 > regions_max);
-    head.size >= FILE_BYTES_MIN && head.path.len() <= PATH_BYTES_MAX && !is_privileged && !is_scattered
+    let is_large = head.size >= FILE_BYTES_MIN || head.size >= EDITED_FILE_BYTES_MIN && is_edited();
+    is_large && head.path.len() <= PATH_BYTES_MAX && !is_privileged && !is_scattered
 }
 
 /// A file that belongs in the layer with the changes after checkpoint `from`.

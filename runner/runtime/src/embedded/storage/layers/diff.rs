@@ -336,7 +336,7 @@ impl<W: Write> Walk<'_, W> {
             self.links.insert((stat.st_dev, stat.st_ino), links);
         }
         match &content {
-            Some(file) if self.admit_large(&head, stat) => {
+            Some(file) if self.admit_large(&head, full_path, stat, changed) => {
                 self.append_large(&head, file, full_path, changed, baseline)
             }
             _ => self.append(&head, content.as_mut()),
@@ -354,8 +354,10 @@ impl<W: Write> Walk<'_, W> {
     }
 
     /// Returns whether the file may become a patch, and if so counts it against the unpacker's limit.
-    fn admit_large(&mut self, head: &EntryHeader, stat: &Stat) -> bool {
-        if self.format == LayerFormat::Oci || !is_patchable(head) {
+    fn admit_large(&mut self, head: &EntryHeader, path: &[u8], stat: &Stat, changed: u32) -> bool {
+        // Package managers change the ctime of a file whenever they link to it.
+        let is_edited = || stat.st_nlink == 1 && self.builder.is_edited(path, stat, changed);
+        if self.format == LayerFormat::Oci || !is_patchable(head, is_edited) {
             return false;
         }
         let blocks = (head.stored_bytes() / BLOCK_BYTES) as usize;

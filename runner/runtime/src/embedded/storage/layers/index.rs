@@ -238,6 +238,15 @@ impl<'a> IndexBuilder<'a> {
         })
     }
 
+    /// Returns whether a file has changed in place since the last checkpoint, or already has a table. `changed` is from
+    /// its new entry.
+    pub(super) fn is_edited(&self, path: &[u8], stat: &Stat, changed: u32) -> bool {
+        let (parent, name) = split(path);
+        let before = self.before.dirs.get(parent).and_then(|dir| dir.entries.get(name));
+        self.before.tables.contains_key(path)
+            || changed == self.current.number && before.is_some_and(|entry| entry.inode == stat.st_ino)
+    }
+
     /// Returns a table for a file of `size` bytes at `path`, if the last checkpoint has that file at another path.
     pub(super) fn renamed_table(&self, path: &[u8], file: &File, size: u64) -> Option<BlockTable> {
         let (tables, file_id) = (&self.before.tables, FileId::of(file)?);

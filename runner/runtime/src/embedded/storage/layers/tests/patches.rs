@@ -8,7 +8,7 @@ use std::os::unix::fs::FileExt;
 use rustix::fs::{CWD, FallocateFlags, RenameFlags, fallocate, renameat_with};
 
 use self::tracked::Tracked;
-use super::super::blocks::FILE_BYTES_MIN;
+use super::super::blocks::{EDITED_FILE_BYTES_MIN, FILE_BYTES_MIN};
 use super::*;
 use crate::embedded::storage::test_mount::TestMount;
 use crate::image::LayerFormat;
@@ -153,9 +153,10 @@ fn open(path: &Path) -> File {
     File::options().read(true).write(true).open(path).unwrap()
 }
 
-/// Returns an offset near the start or the end of a large file, often at the edge of a block.
+/// Returns an offset near the start of a file or a size limit of patches, often at the edge of a block.
 fn random_offset(rng: &mut StdRng) -> u64 {
-    let start = if rng.random() { 0 } else { FILE_BYTES_MIN - BLOCK_BYTES };
+    let limit = [0, 0, EDITED_FILE_BYTES_MIN, FILE_BYTES_MIN].choose(rng).unwrap();
+    let start = (limit / BLOCK_BYTES).saturating_sub(1) * BLOCK_BYTES;
     let within = [0, 1, BLOCK_BYTES - 1, rng.random_range(0..BLOCK_BYTES)];
     start + rng.random_range(0..6) * BLOCK_BYTES + within.choose(rng).unwrap()
 }
@@ -199,7 +200,9 @@ fn mutate(rng: &mut StdRng, root: &Path) {
         _ if !path.exists() => {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(&path, rng.random::<[u8; 31]>().repeat(12_000)).unwrap();
-            open(&path).set_len(FILE_BYTES_MIN).unwrap();
+            open(&path)
+                .set_len(if rng.random_ratio(1, 4) { EDITED_FILE_BYTES_MIN } else { FILE_BYTES_MIN })
+                .unwrap();
         }
         0 | 4 | 5 => drop(fs::rename(path, other)),
         6 => drop(renameat_with(CWD, path, CWD, other, RenameFlags::EXCHANGE)),
@@ -275,6 +278,22 @@ fn a_small_change_stores_one_block_and_a_chain_is_assembled_once() {
 
     let copied = [1, 2, 3].map(|level| assembly::assembled_bytes(disk.unpacked(level).parent().unwrap()));
     assert_eq!(copied, [0, 0, FILE_BYTES_MIN - BLOCK_BYTES]);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_log_is_patched_from_its_second_edit_above_one_mebibyte() {
+    let mut disk = Disk::new();
+    let log = File::create(disk.root.join("db")).unwrap();
+    log.write_all_at(&vec![7; (1 << 20) - 2], 0).unwrap();
+    for edit in 0..6 {
+        log.write_all_at(b"x", (1 << 20) - 2 + edit).unwrap();
+
+        disk.save(LayerFormat::Patches, 0, ReadMode::Quiesced, || ()).unwrap();
+
+        assert_eq!(disk.layers.last().unwrap().1.blob_bytes < BLOCK_BYTES, edit >= 3, "edit {edit}");
+        disk.assert_restores(&format!("edit {edit}"));
+    }
 }
 
 #[test]
