@@ -482,9 +482,16 @@ impl StoredIndex {
         rmp_serde::from_slice(&fs::read(path(dir, mark)).ok()?).ok()
     }
 
-    /// Saves the index and deletes all others, except those in `keep`.
+    fn encode(&self) -> io::Result<Vec<u8>> {
+        rmp_serde::to_vec(self).map_err(io::Error::other)
+    }
+
     fn save(&self, dir: &Path, mark: u64, keep: [Option<u64>; 2]) -> io::Result<()> {
-        let bytes = rmp_serde::to_vec(self).map_err(io::Error::other)?;
+        StoredIndex::save_encoded(&self.encode()?, dir, mark, keep)
+    }
+
+    /// Saves an index and deletes all others, except those in `keep`.
+    fn save_encoded(bytes: &[u8], dir: &Path, mark: u64, keep: [Option<u64>; 2]) -> io::Result<()> {
         let target = path(dir, mark);
         let index_dir = dir.join(INDEX_DIR);
         // Do not create parents, because the sandbox may have been removed concurrently.

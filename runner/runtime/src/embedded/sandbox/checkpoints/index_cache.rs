@@ -69,15 +69,26 @@ impl IndexCache {
 /// Writes the indexes that are only in memory, and evicts the idle ones. Blocking.
 pub(crate) fn write_all(sandboxes: &[(Incarnation, Arc<Sandbox>)]) {
     for (incarnation, sandbox) in sandboxes {
+        if let Err(error) = write_unwritten(sandbox) {
+            tracing::debug!(sandbox_id = %incarnation.sandbox_id, %error, "cannot write an index; will retry");
+        }
         let cache = &mut sandbox.disk_activity().indexes;
-        match cache.write(&sandbox.dir) {
-            Ok(()) if cache.used_at.is_some_and(|at| at.elapsed() >= IDLE_AFTER) => {
-                *cache = IndexCache::default()
-            }
-            Ok(()) => {}
-            Err(error) => {
-                tracing::debug!(sandbox_id = %incarnation.sandbox_id, %error, "cannot write an index; will retry");
-            }
+        if cache.unwritten.is_none() && cache.used_at.is_some_and(|at| at.elapsed() >= IDLE_AFTER) {
+            *cache = IndexCache::default();
         }
     }
+}
+
+/// Like [`IndexCache::write`], but encodes the index without the lock, for which a frozen sandbox's save would wait.
+fn write_unwritten(sandbox: &Sandbox) -> io::Result<()> {
+    let Some((mark, keep)) = sandbox.disk_activity().indexes.unwritten else { return Ok(()) };
+    let Some(stored) = sandbox.disk_activity().indexes.get(&sandbox.dir, mark) else { return Ok(()) };
+    let bytes = stored.encode()?;
+    let cache = &mut sandbox.disk_activity().indexes;
+    // A save in the meantime has made this index obsolete.
+    if cache.unwritten == Some((mark, keep)) {
+        StoredIndex::save_encoded(&bytes, &sandbox.dir, mark, keep)?;
+        cache.unwritten = None;
+    }
+    Ok(())
 }
