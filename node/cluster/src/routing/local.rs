@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-use atoll_api::access::Target;
+use atoll_api::access::{Target, WEB_TERMINAL_PORT};
 use atoll_api::ids::{Generation, SandboxId};
 use atoll_daemon_client::{Limits, Request};
 use atoll_mesh::dial::{ByteStream, DIAL_DEADLINE_MS, IdleTimer};
@@ -49,7 +49,10 @@ impl LocalSandboxes {
         }
         let mut stream: ByteStream = Box::new(dialled?);
         if let Some(gate) = &self.gate {
-            let writes = if target == Target::Daemon { Writes::All } else { Writes::Synced };
+            let writes = match target {
+                Target::Daemon | Target::Port(WEB_TERMINAL_PORT) => Writes::All,
+                Target::Port(_) => Writes::Synced,
+            };
             let passage = gate.passage(Incarnation { sandbox_id, generation }, writes);
             stream = Box::new(GatedStream::new(stream, passage.ok_or(RunnerDialError::NotHere)?));
         }
