@@ -13,7 +13,7 @@ use atoll_testkit::network::{Link, Links, isolated};
 use atoll_testkit::{fixture, host_sandboxes};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
-use rand::seq::IndexedRandom;
+use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
 
@@ -168,14 +168,14 @@ pub fn many_faults() {
         let archive = std::fs::read(fixture("ATOLL_POSTGRESQL"))?;
         clients::upload(&workload.cluster.world, 0, &workload.id, "/dev/shm/files.tar", &archive);
         workload.cluster.exec(&workload.id, "sudo tar -xf /dev/shm/files.tar -C / && rm /dev/shm/files.tar");
-        let all = [&Client::BASIC[..], &[Client::PostgresPreview]].concat();
+        workload.cluster.exec(&workload.id, "git init -q repo");
+        let mut all = [&Client::BASIC[..], &Client::EXTENDED].concat();
+        all.shuffle(&mut workload.rng);
+        let mut single = all.iter().copied().cycle();
         // One client's save would hide a missing wait of the others, so most rounds have only one.
-        let round = |_| {
-            let clients = if workload.rng.random_ratio(1, 4) {
-                all.clone()
-            } else {
-                vec![*all.choose(&mut workload.rng).unwrap()]
-            };
+        let round = |number: usize| {
+            let clients =
+                if number.is_multiple_of(4) { all.clone() } else { single.next().into_iter().collect() };
             (*Fault::ALL.choose(&mut workload.rng).unwrap(), clients)
         };
         let rounds: Vec<_> = (0..count).map(round).collect();
