@@ -60,6 +60,8 @@ pub enum BlobRequest {
     HasLayers { layers: Vec<Layer> },
     /// Makes the receiver fetch a whole image for its runtime. The response is `Warm`.
     Warm { reference: ImageRef },
+    /// Requests the manifests that the sandboxes of the receiver's region were created from. The response is `Digests`.
+    SandboxImages,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,6 +79,7 @@ pub enum BlobResponse {
     Replicas(Vec<Digest>),
     HasLayers(bool),
     Warm(WarmState),
+    Digests(Vec<Digest>),
 }
 
 /// Accepts an offer, starting at byte offset `from`.

@@ -30,6 +30,7 @@ use tracing::{debug, info, warn};
 
 use crate::layers::LayerCache;
 use crate::replicator::Replicator;
+use crate::retention::manifest_of;
 
 /// Maximum number of snapshots that one node prepares concurrently.
 const MAX_CONCURRENT_JOBS: usize = 4;
@@ -158,6 +159,13 @@ impl Catalogue {
                 reason: ABANDONED_REASON.to_owned(),
                 cause: Some(SnapshotFailureCause::Abandoned),
             },
+        };
+        // Nothing else retains the image until the catalogue refers to it.
+        let _in_use = match &report {
+            SnapshotReport::Ready { image, .. } => {
+                manifest_of(image).map(|it| self.puller.store.mark_in_use(it))
+            }
+            SnapshotReport::Failed { .. } => None,
         };
         match &report {
             SnapshotReport::Ready { image, size_bytes, .. } => {

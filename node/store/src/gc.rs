@@ -2,15 +2,17 @@
 //! one covers what it missed.
 
 mod cached_builds;
+mod eviction;
+pub(crate) mod other_regions;
+mod pressure;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use atoll_api::ids::{ImageRef, OrganizationId, RegionName};
-use atoll_common::clock::now_ms;
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
-use atoll_consensus::state::cluster::{ClusterCommand, SnapshotRecord};
+use atoll_consensus::state::cluster::SnapshotRecord;
 use atoll_images::store::{LOCAL_HOST, Reference, Store, StoreError};
 use atoll_reconciler::build_host::SandboxBuildHost;
 use atoll_runtime::Digest;
@@ -19,6 +21,7 @@ use tokio::time::Interval;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
+pub use self::pressure::Pressure;
 use crate::blobs::{PeerStores, name_prefix};
 use crate::layers::LayerCache;
 use crate::names::sandbox_of;
@@ -47,7 +50,7 @@ pub struct GarbageCollector {
     pub region: RegionGroup,
     /// Cached build layers are retained while there is free space.
     pub builds: Option<SandboxBuildHost>,
-    pub budget_bytes: u64,
+    pub pressure: Pressure,
     /// The images in use at the last collection for which both Raft replicas were current.
     pub last_known_in_use: BTreeSet<ImageRef>,
 }
@@ -69,25 +72,27 @@ impl GarbageCollector {
                         () = self.reconcile() => {}
                     }
                 }
-                if self.collect().await.is_some_and(|left_bytes| left_bytes > self.budget_bytes) {
-                    cancel.run_until_cancelled(self.evict_builds()).await;
-                }
+                self.collect(self.pressure.budget_bytes).await;
                 cancel.run_until_cancelled(self.discard_layers()).await;
             }
         })
     }
 
     async fn collect_early_until(&mut self, tick: &mut Interval) {
-        let (mut cooldown, mut superseded) = (EARLY_GC_INTERVAL, self.store.superseded_count());
-        while tokio::time::timeout(cooldown, tick.tick()).await.is_err() {
+        let (mut due, mut superseded) = (Instant::now() + EARLY_GC_INTERVAL, self.store.superseded_count());
+        while tokio::time::timeout(self.pressure.poll_interval(), tick.tick()).await.is_err() {
+            self.poll_eviction().await;
             let started = Instant::now();
+            if started < due {
+                continue;
+            }
             let is_busy = self.store.superseded_count() >= superseded + SUPERSEDED_MAX;
             if is_busy || self.store.unnamed_repositories().iter().any(|it| is_abandoned(&self.region, it)) {
-                self.collect().await;
+                self.collect(self.pressure.budget_bytes).await;
                 superseded = self.store.superseded_count();
             }
             let factor = if is_busy { BUSY_COOLDOWN_FACTOR } else { COOLDOWN_FACTOR };
-            cooldown = EARLY_GC_INTERVAL.max(started.elapsed() * factor);
+            due = Instant::now() + EARLY_GC_INTERVAL.max(started.elapsed() * factor);
             self.discard_layers().await;
         }
     }
@@ -167,8 +172,9 @@ impl GarbageCollector {
         images
     }
 
-    /// Returns the size of the store afterwards, or `None` if the collection failed.
-    async fn collect(&mut self) -> Option<u64> {
+    /// Evicts unreferenced data above `target_bytes`. Returns the size of the store afterwards, or `None` if the
+    /// collection failed.
+    async fn collect(&mut self, target_bytes: u64) -> Option<u64> {
         // List these first, so that the state read below includes every snapshot and fork created from them.
         let abandoned = self.abandoned().await;
         // A stale Raft replica could be missing references to local images.
@@ -184,13 +190,16 @@ impl GarbageCollector {
             Ok(()) => self.last_known_in_use.clone_from(&images),
             Err(_) => images.extend(self.last_known_in_use.iter().cloned()),
         }
-        let (store, budget_bytes) = (self.store.clone(), self.budget_bytes);
-        let builds = self.builds.clone();
+        // This follows the read above, so that an image is in at least one of the two.
+        self.watch_catalogue();
+        images.extend(self.pressure.delayed(Instant::now()).cloned());
+        let (store, budget_bytes) = (self.store.clone(), self.pressure.budget_bytes);
+        let (builds, added_bytes) = (self.builds.clone(), self.store.added_bytes());
         let collect = move || {
             let cached = builds.iter().flat_map(SandboxBuildHost::cached_blobs).collect();
             let roots = root_digests(&store, &images);
             store.retire_repositories(&abandoned, &roots)?;
-            store.collect(&roots, &cached, budget_bytes)
+            store.collect(&roots, &cached, target_bytes)
         };
         let atoll_images::store::GcStats { blobs, bytes, remaining_bytes: left_bytes } =
             tokio::task::spawn_blocking(collect)
@@ -201,34 +210,11 @@ impl GarbageCollector {
                 .ok()?;
         if blobs > 0 {
             info!(blobs, bytes, left_bytes, "removed unreferenced image blobs");
-        } else if left_bytes > budget_bytes {
+        } else if left_bytes > budget_bytes && target_bytes == budget_bytes {
             warn!(left_bytes, budget_bytes, "the images in use take more than runtime.store_budget_gib");
         }
+        self.pressure.measured = Some((left_bytes, added_bytes));
         Some(left_bytes)
-    }
-
-    async fn evict_builds(&self) {
-        let candidates = self.cluster.read(|state| cached_builds::candidates(state, &self.home, now_ms()));
-        let store = self.store.clone();
-        let is_stored = move |image: &ImageRef| {
-            image
-                .parse::<Reference>()
-                .ok()
-                .and_then(|name| name.digest())
-                .is_some_and(|digest| store.has_replica(digest))
-        };
-        let keys = tokio::task::spawn_blocking(move || cached_builds::select(candidates, is_stored)).await;
-        for key in keys.unwrap_or_default() {
-            // A create may have used the build during the earlier evictions.
-            let is_idle = |build: &SnapshotRecord| cached_builds::is_idle(build, now_ms());
-            if !self.cluster.read(|state| state.snapshot_by_key(&key).is_some_and(is_idle)) {
-                continue;
-            }
-            let evict = ClusterCommand::RemoveSnapshot { key, now_ms: Some(now_ms()) };
-            if let Err(error) = self.cluster.propose(evict).await {
-                return debug!(%error, "cannot evict a cached build; will retry");
-            }
-        }
     }
 }
 

@@ -104,6 +104,10 @@ impl LayerCache {
         self.node.tasks.spawn(self.node.cancel.clone().run_until_cancelled_owned(task));
     }
 
+    pub(crate) fn region(&self) -> &RegionGroup {
+        &self.node.region
+    }
+
     pub(crate) async fn export(&self, layer: Layer, part: LayerPart) -> Option<LayerTar> {
         self.node.runtime.indexed_layers()?.export_part(layer, part).await.ok().flatten()
     }

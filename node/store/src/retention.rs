@@ -131,6 +131,6 @@ async fn try_fetch(store: &Store, manifest: Digest) -> bool {
     false
 }
 
-fn manifest_of(image: &ImageRef) -> Option<Digest> {
+pub(crate) fn manifest_of(image: &ImageRef) -> Option<Digest> {
     image.parse::<Reference>().ok()?.digest()
 }

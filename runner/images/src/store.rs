@@ -34,6 +34,7 @@ mod proof;
 mod prune;
 mod reference;
 mod registry;
+mod release;
 mod replica;
 mod unnamed;
 

@@ -43,7 +43,7 @@ pub struct RuntimeConfig {
     pub private_buckets: Vec<String>,
     /// Mirrors and credentials, by registry host.
     pub registries: BTreeMap<String, RegistryConfig>,
-    /// Budget of the image blob store, in GiB. Above it, unused images that can be pulled again are deleted, least recently used first;
+    /// Budget of the image blob store, in GiB. Near it, unused images that can be pulled or built again are deleted, least recently used first;
     /// images in use are kept even above it. Default: a quarter of the disk that holds `data_dir`.
     pub store_budget_gib: Option<u32>,
     /// The user that `atoll node` runs as: a name, or a numeric id that needs no account. A node started by root switches to this user, and the
@@ -58,7 +58,7 @@ pub struct RuntimeConfig {
     /// Exceptions from `denied_networks`, such as a package mirror.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub allowed_networks: Vec<String>,
-    /// Budget of unpacked layers, in GiB. Above it, layers that no sandbox uses and that were idle for 15 minutes are deleted, least recently
+    /// Budget of unpacked layers, in GiB. Above it, layers that no sandbox uses and that were idle for 3 minutes are deleted, least recently
     /// used first. Default: a fifth of the disk that holds `layers_dir`.
     pub layers_budget_gib: Option<u32>,
     /// Whether to store equal files of images once, and to start sandboxes before their image has arrived from other nodes. Needs Linux 6.8 and
@@ -68,7 +68,7 @@ pub struct RuntimeConfig {
     /// Default: 60.
     pub image_read_timeout_s: Option<u32>,
     /// How many seconds a pulled image must be unused before this node deletes its compressed layers, and how often the node checks.
-    /// Two other nodes of the region must have them. Default: 3600.
+    /// Two other nodes of the region must have them. Values below 60 are for tests. Default: 3600.
     pub blob_prune_interval_s: Option<u32>,
     /// Budget of the build cache in GiB, including `RUN --mount=type=cache`. Above it, the least recently used entries
     /// are deleted.

@@ -28,7 +28,7 @@ use atoll_rest::{Component, Readiness};
 use atoll_ssh::{SshConfig, SshHandle, SshServer};
 use atoll_store::any_store::AnyStore;
 use atoll_store::bucket::RemoteSources;
-use atoll_store::gc::GarbageCollector;
+use atoll_store::gc::{GarbageCollector, Pressure};
 use atoll_store::registry::{self, Registry, Uploads};
 use atoll_store::retention::BlobRetention;
 use atoll_store::s3::{Issuer, ObjectStorage};
@@ -335,7 +335,7 @@ fn registry(
         cluster: replicas.cluster.clone(),
         region: replicas.region.clone(),
         builds: builds.as_ref().map(|images| images.host.clone()),
-        budget_bytes: config.store_budget_bytes(),
+        pressure: Pressure::new(config.store_budget_bytes(), config.runtime.blob_prune_interval()),
         last_known_in_use: Default::default(),
     };
     tasks.spawn(collector.run(cancel.clone()));

@@ -17,6 +17,7 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::{AcceptOffer, BlobAccess, BlobRequest, BlobResponse, MAX_MESSAGE_BYTES, MAX_NAME_RECORDS};
+use crate::gc::other_regions::sandbox_images;
 use crate::layers::LayerCache;
 
 /// Maximum number of concurrent transfers. Each uses one chunk buffer and one stream window.
@@ -91,6 +92,9 @@ impl BlobServer {
                     BlobResponse::HasLayers(self.layers()?.can_mount(layers).await)
                 }
                 BlobRequest::Warm { reference } => BlobResponse::Warm(self.layers()?.warm(&reference).await),
+                BlobRequest::SandboxImages => {
+                    BlobResponse::Digests(sandbox_images(self.layers()?.region()).await?)
+                }
                 BlobRequest::NameRecord { name } => {
                     let name = name.parse().context("a peer sent an invalid image name")?;
                     BlobResponse::NameRecords(self.store.local_record(&name).into_iter().collect())

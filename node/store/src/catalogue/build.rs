@@ -10,8 +10,9 @@ use atoll_api::ids::{ImageRef, OrganizationId};
 use atoll_consensus::group::ClusterGroup;
 use atoll_consensus::state::cluster::{SnapshotKey, SnapshotReport, SnapshotState};
 use atoll_images::build::{AuthorizedBase, BaseAccess, BuildRequest, BuildState, Builds, StartError};
-use atoll_images::store::{Origin, Reference, Store, StoreError, Version};
-use atoll_runtime::{Digest, Image, ImageConfig};
+use atoll_images::store::{InUseGuard, Origin, Reference, Store, StoreError, Version};
+use atoll_runtime::{Digest, Image, ImageConfig, Layer};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tracing::warn;
 
@@ -64,7 +65,16 @@ impl Builder {
             return failed("this node uses the Docker runtime; builds require the embedded runtime");
         };
         let id = BuildId { snapshot_id: key.id, attempt }.to_string();
-        let start = || self.start(builds, &id, organization_id, dockerfile, context_hashes);
+        // This retains the build's layers until its image is published.
+        let access = Arc::new(OrganizationImages {
+            organization_id,
+            cluster: self.cluster.clone(),
+            passwords: self.passwords.clone(),
+            store: self.store.clone(),
+            own: self.own.clone(),
+            retained: Mutex::default(),
+        });
+        let start = || self.start(builds, &id, access.clone(), dockerfile, context_hashes);
         let mut states = match full_disk::retry(start).await {
             Ok(states) => states,
             Err(error) => return failed(&error.to_string()),
@@ -87,11 +97,11 @@ impl Builder {
         &self,
         builds: &Builds,
         id: &str,
-        organization_id: OrganizationId,
+        access: Arc<OrganizationImages>,
         dockerfile: &str,
         context_hashes: &[String],
     ) -> Result<watch::Receiver<BuildState>, StoreError> {
-        let request = self.request(organization_id, dockerfile, context_hashes).await?;
+        let request = self.request(access, dockerfile, context_hashes).await?;
         match builds.start(id, request) {
             Ok(states) => Ok(states),
             // The job is about to be cancelled, and the next attempt builds the snapshot.
@@ -105,30 +115,24 @@ impl Builder {
 
     async fn request(
         &self,
-        organization_id: OrganizationId,
+        access: Arc<OrganizationImages>,
         dockerfile: &str,
         context_hashes: &[String],
     ) -> Result<BuildRequest, StoreError> {
+        let organization_id = access.organization_id;
         let mut contexts = Vec::with_capacity(context_hashes.len());
         for hash in context_hashes {
             let hash =
                 hash.parse().map_err(|error| StoreError::Invalid(format!("contextHashes: {error}")))?;
             contexts.push(self.contexts.open(organization_id, &hash).await?);
         }
-        let access = OrganizationImages {
-            organization_id,
-            cluster: self.cluster.clone(),
-            passwords: self.passwords.clone(),
-            store: self.store.clone(),
-            own: self.own.clone(),
-        };
         Ok(BuildRequest {
             dockerfile: dockerfile.to_owned(),
             build_args: Default::default(),
             contexts,
             owner: organization_id.to_string(),
             isolation: self.cluster.read(|state| state.default_isolation_for(organization_id)),
-            access: Arc::new(access),
+            access,
         })
     }
 
@@ -175,13 +179,13 @@ impl Drop for CancelGuard<'_> {
 }
 
 /// Base images that an organization's Dockerfiles may use: snapshots by name, its own images, and external ones.
-#[derive(Clone)]
 struct OrganizationImages {
     organization_id: OrganizationId,
     cluster: ClusterGroup,
     passwords: RegistryPasswords,
     store: Store,
     own: names::OwnImages,
+    retained: Mutex<Vec<InUseGuard>>,
 }
 
 impl std::fmt::Debug for OrganizationImages {
@@ -207,6 +211,10 @@ impl BaseAccess for OrganizationImages {
         }
         let identities = self.passwords.for_image(self.organization_id, &image);
         Ok(AuthorizedBase { reference: image.to_string(), identities })
+    }
+
+    fn retain(&self, layer: &Layer) {
+        self.retained.lock().push(self.store.mark_in_use(layer.blob));
     }
 
     fn egress_policy(&self) -> Result<EgressPolicy, String> {

@@ -1,6 +1,7 @@
 //! Acknowledged data survives stops, node failures and changes of membership. Each test has its own cluster.
 
 mod acknowledged;
+mod cached_images;
 pub mod cluster;
 mod model;
 mod pruning;
@@ -85,5 +86,6 @@ pub fn tests() -> Vec<Trial> {
         test(Suite::Faults, "a_stopped_sandbox_is_usable_after_its_node_has_left", rollbacks::after_leave),
         test(Suite::Faults, "the_removal_of_a_node_names_what_it_loses", rollbacks::removal_warnings),
         test(Suite::Faults, "a_pruned_image_fails_over_and_is_restored", pruning::pruned_blobs),
+        test(Suite::Default, "a_full_store_evicts_only_images_without_sandboxes", cached_images::eviction),
     ]
 }

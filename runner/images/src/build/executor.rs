@@ -182,6 +182,7 @@ impl Executor<'_> {
                     BuildError::Host(reason) => BuildError::at(line, format!("{reference}: {reason}")),
                     error => error,
                 })?;
+                image.layers.iter().for_each(|layer| self.access.retain(layer));
                 let chain = Key::base(&self.owner, &image.layers);
                 let built = Built { config, args: BTreeMap::new(), layers: image.layers, chain, tree: None };
                 self.images.insert(reference.clone(), built.clone());
@@ -239,6 +240,7 @@ impl Executor<'_> {
                 output
             }
         };
+        output.iter().for_each(|layer| self.access.retain(layer));
         built.chain = Key::after(&key, &output);
         built.layers.extend(output);
         Ok(())

@@ -20,6 +20,8 @@ pub trait BaseAccess: fmt::Debug + Send + Sync + 'static {
     /// Checks that the build may use an image named in FROM or `COPY --from`. The error message appears in
     /// the build log.
     async fn authorize(&self, reference: &str) -> Result<AuthorizedBase, String>;
+    /// Protects a layer that the build uses from eviction, for as long as this value exists.
+    fn retain(&self, layer: &Layer);
     /// Returns the organization's current egress policy. It is read again for each RUN and each download.
     fn egress_policy(&self) -> Result<EgressPolicy, String>;
     /// Returns the organization whose share of the CPU the build's commands use.
@@ -34,7 +36,7 @@ pub struct AuthorizedBase {
     pub identities: Vec<Credentials>,
 }
 
-/// Resolves image names unchanged, pulls without credentials and has no egress rules.
+/// Resolves image names unchanged, pulls without credentials, retains nothing and has no egress rules.
 #[derive(Debug, Clone, Copy)]
 pub struct AnonymousAccess;
 
@@ -43,6 +45,8 @@ impl BaseAccess for AnonymousAccess {
     async fn authorize(&self, reference: &str) -> Result<AuthorizedBase, String> {
         Ok(AuthorizedBase { reference: reference.to_owned(), identities: Vec::new() })
     }
+
+    fn retain(&self, _layer: &Layer) {}
 
     fn egress_policy(&self) -> Result<EgressPolicy, String> {
         Ok(EgressPolicy::default())

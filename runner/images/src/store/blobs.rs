@@ -3,6 +3,8 @@
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use atoll_runtime::{Digest, SpaceMeter};
@@ -23,6 +25,7 @@ pub struct Blobs {
     dir: PathBuf,
     ingest: PathBuf,
     reserve: Reserve,
+    added_bytes: Arc<AtomicU64>,
 }
 
 /// Whether writes must leave the [disk reserve](SpaceMeter) free.
@@ -35,7 +38,8 @@ pub enum Reserve {
 impl Blobs {
     /// Opens the directory and removes incomplete writes of earlier processes, except resumable downloads.
     pub fn open(store_dir: &Path, reserve: Reserve) -> io::Result<Blobs> {
-        let blobs = Blobs { dir: store_dir.join("blobs/sha256"), ingest: store_dir.join("ingest"), reserve };
+        let (dir, ingest) = (store_dir.join("blobs/sha256"), store_dir.join("ingest"));
+        let blobs = Blobs { dir, ingest, reserve, added_bytes: Arc::default() };
         fs::create_dir_all(&blobs.dir)?;
         fs::create_dir_all(&blobs.ingest)?;
         for entry in fs::read_dir(&blobs.ingest)? {
@@ -49,6 +53,10 @@ impl Blobs {
 
     pub fn dir(&self) -> &Path {
         &self.dir
+    }
+
+    pub fn added_bytes(&self) -> u64 {
+        self.added_bytes.load(Ordering::Relaxed)
     }
 
     pub fn path(&self, digest: &Digest) -> PathBuf {
@@ -283,6 +291,7 @@ impl BlobWriter {
         synced?;
         self.file = None;
         tokio::fs::rename(&self.path, self.blobs.path(&digest)).await?;
+        self.blobs.added_bytes.fetch_add(self.written, Ordering::Relaxed);
         tokio::fs::File::open(&self.blobs.dir).await?.sync_all().await?;
         Ok((digest, self.written))
     }

@@ -128,12 +128,14 @@ impl Store {
     /// Ends the grace period of a manifest and its blobs, so the next collection removes them unless
     /// something else references them.
     pub fn retire(&self, manifest: Digest) {
-        for digest in &self.reachable_from([manifest]) {
-            let long_ago = std::fs::FileTimes::new().set_modified(SystemTime::UNIX_EPOCH);
-            let file = std::fs::File::open(self.blobs().path(digest));
-            if let Err(error) = file.and_then(|file| file.set_times(long_ago)) {
-                tracing::debug!(%digest, %error, "cannot retire blob");
-            }
+        self.reachable_from([manifest]).iter().for_each(|digest| self.retire_blob(digest));
+    }
+
+    pub(super) fn retire_blob(&self, digest: &Digest) {
+        let long_ago = std::fs::FileTimes::new().set_modified(SystemTime::UNIX_EPOCH);
+        let file = std::fs::File::open(self.blobs().path(digest));
+        if let Err(error) = file.and_then(|file| file.set_times(long_ago)) {
+            tracing::debug!(%digest, %error, "cannot retire blob");
         }
     }
 

@@ -7,6 +7,7 @@ mod mirrors;
 mod outages;
 mod peers;
 mod pruning;
+mod release;
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};

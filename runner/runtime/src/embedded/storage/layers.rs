@@ -64,7 +64,7 @@ pub use unpack::Limits;
 pub(crate) use unpack::OPAQUE_XATTR;
 
 /// Recently used layers are kept even if unclaimed, because they may be about to be mounted.
-const GRACE: Duration = Duration::from_secs(15 * 60);
+const GRACE: Duration = Duration::from_secs(3 * 60);
 /// A holder's claims expire unless they are renewed within this time.
 const HOLDER_MAX_AGE: Duration = Duration::from_secs(30 * 24 * 3600);
 /// A shorter expiry for holders whose state directory is gone, such as a killed test cluster. It is not zero,
@@ -131,7 +131,7 @@ impl LayerStore {
         indexed.filter(|dir| dir.exists()).unwrap_or_else(|| self.dir.join(diff_id.hex()))
     }
 
-    /// Returns the root directory of an unpacked layer. The layer is kept for at least 14 more minutes, and
+    /// Returns the root directory of an unpacked layer. The layer is kept for at least 2 more minutes, and
     /// for as long as a holder claims it ([`LayerStore::collect`]).
     pub fn path(&self, diff_id: &Digest) -> Option<PathBuf> {
         let dir = self.layer_dir(diff_id);
