@@ -62,6 +62,8 @@ pub enum BlobRequest {
     Warm { reference: ImageRef },
     /// Requests the manifests that the sandboxes of the receiver's region were created from. The response is `Digests`.
     SandboxImages,
+    /// Asks which of these blobs a registry has recently served to the receiver. The response is `Digests`.
+    Served { host: String, blobs: Vec<Digest> },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -367,6 +367,10 @@ impl Peers for RemoteSources {
         }
     }
 
+    async fn served_by(&self, host: &str, blobs: &[Digest]) -> Vec<Digest> {
+        self.nodes.served_by(host, blobs).await
+    }
+
     async fn name(&self, name: &str) -> Option<NameRecord> {
         self.nodes.name(name).await
     }

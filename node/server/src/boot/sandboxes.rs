@@ -89,6 +89,7 @@ impl Sandboxes {
             warn!("no sandbox can run here yet; everything else is served");
         }
         let bucket = region_bucket(process, cluster).await?;
+        peer_stores.set_cluster(cluster.clone());
         store.set_peers(Arc::new(RemoteSources { nodes: peer_stores.clone(), bucket: bucket.clone() }));
         layers.start();
         let (base, stop) = (unpack_base(config, &store, &runner, layers.clone()), cancel.clone());

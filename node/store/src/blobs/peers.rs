@@ -1,11 +1,12 @@
 //! The client side of a `Blob` stream: finds blobs and name records on other nodes.
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use atoll_api::ids::{NodeId, OrganizationId};
+use atoll_consensus::ClusterGroup;
 use atoll_images::store::{NameRecord, PeerBlob, Peers, StoreError};
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::{Link, LinkError};
@@ -31,6 +32,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 const UNREACHABLE_BACKOFF: Duration = Duration::from_secs(5);
 /// How long the last known holder of a blob is queried first.
 const HOLDER_TTL: Duration = Duration::from_secs(120);
+/// Keeps a request below its size limit.
+const MAX_QUERIED_BLOBS: usize = 500;
 const MAX_CACHED_HOLDERS: usize = 10_000;
 /// Maximum number of retry rounds while all holders of a blob are busy.
 const MAX_BUSY_ROUNDS: usize = 20;
@@ -45,6 +48,7 @@ struct Inner {
     /// The other nodes, nearest first.
     members: Box<dyn Fn() -> Vec<NodeId> + Send + Sync>,
     cache: Mutex<PeerCache>,
+    cluster: OnceLock<ClusterGroup>,
 }
 
 #[derive(Default)]
@@ -85,7 +89,13 @@ enum BlobLookup {
 impl PeerStores {
     /// `members` returns the other nodes, nearest first.
     pub fn new(link: Arc<dyn Link>, members: impl Fn() -> Vec<NodeId> + Send + Sync + 'static) -> PeerStores {
-        PeerStores(Arc::new(Inner { link, members: Box::new(members), cache: Mutex::default() }))
+        let members = Box::new(members);
+        PeerStores(Arc::new(Inner { link, members, cache: Mutex::default(), cluster: OnceLock::new() }))
+    }
+
+    /// Enables the requests of this release once the cluster is upgraded. Only the first call has an effect.
+    pub fn set_cluster(&self, cluster: ClusterGroup) {
+        let _ = self.0.cluster.set(cluster);
     }
 
     /// Queries peers for a blob and returns the first offer.
@@ -315,6 +325,19 @@ impl Peers for PeerStores {
                 "no node that responds has {digest}: try again when all nodes are up, or pull or push the image again"
             ))),
         }
+    }
+
+    async fn served_by(&self, host: &str, blobs: &[Digest]) -> Vec<Digest> {
+        if !self.0.cluster.get().is_some_and(ClusterGroup::is_upgraded) {
+            return Vec::new();
+        }
+        let blobs = blobs.iter().copied().take(MAX_QUERIED_BLOBS).collect();
+        let (responses, _) = self.query_all(&BlobRequest::Served { host: host.to_owned(), blobs }).await;
+        let served = responses.into_iter().flat_map(|response| match response {
+            BlobResponse::Digests(blobs) => blobs,
+            _ => Vec::new(),
+        });
+        served.collect()
     }
 
     async fn name(&self, name: &str) -> Option<NameRecord> {

@@ -95,6 +95,9 @@ impl BlobServer {
                 BlobRequest::SandboxImages => {
                     BlobResponse::Digests(sandbox_images(self.layers()?.region()).await?)
                 }
+                BlobRequest::Served { host, blobs } => {
+                    BlobResponse::Digests(self.store.recently_served(&host, &blobs))
+                }
                 BlobRequest::NameRecord { name } => {
                     let name = name.parse().context("a peer sent an invalid image name")?;
                     BlobResponse::NameRecords(self.store.local_record(&name).into_iter().collect())

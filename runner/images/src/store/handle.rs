@@ -183,6 +183,12 @@ impl Store {
         &self.0.seeds
     }
 
+    /// Returns those of `blobs` that the registry `host` has recently served to this node.
+    pub fn recently_served(&self, host: &str, blobs: &[Digest]) -> Vec<Digest> {
+        let served = self.0.served.lock();
+        blobs.iter().copied().filter(|blob| served.contains(&(host.to_owned(), *blob))).collect()
+    }
+
     /// Opens a blob or manifest that is on this machine, and returns its length.
     pub fn open_local(&self, digest: &Digest) -> Option<(File, u64)> {
         let stored = self.0.blobs.open_blob(digest);

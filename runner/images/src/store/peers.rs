@@ -17,6 +17,10 @@ pub trait Peers: Send + Sync + 'static {
     async fn bucket_blob(&self, _digest: &Digest, _from: u64) -> Result<Option<PeerBlob>, StoreError> {
         Ok(None)
     }
+    /// Returns those of `blobs` that the registry `host` has recently served to another node.
+    async fn served_by(&self, _host: &str, _blobs: &[Digest]) -> Vec<Digest> {
+        Vec::new()
+    }
     /// Returns the latest record of a name, which may be a tombstone.
     async fn name(&self, name: &str) -> Option<NameRecord>;
 }

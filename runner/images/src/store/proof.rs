@@ -1,8 +1,8 @@
 //! Proof of possession: a registry must serve the blobs that its manifests reference.
 //!
 //! Blobs are deduplicated across tenants, so otherwise an attacker's registry could reference another
-//! tenant's layer by digest to gain access to it. A host need not serve a blob twice, but must confirm that
-//! the repository contains it.
+//! tenant's layer by digest to gain access to it. A host need not serve a blob to the cluster twice, but must confirm
+//! that the repository contains it.
 
 use std::collections::BTreeSet;
 
@@ -76,9 +76,7 @@ impl Store {
         manifest: &Manifest,
         progress: &Progress,
     ) -> Result<(), StoreError> {
-        let (store, host) = (self.clone(), name.host.clone());
-        let served = tokio::task::spawn_blocking(move || store.blobs_served_by(&host));
-        let served = served.await.map_err(std::io::Error::other)??;
+        let served = self.served_blobs(name, remote, manifest).await?;
         let is_public = |digest: &Digest| self.seeds().iter().any(|seed| seed.open_blob(digest).is_some());
         let download = |(digest, bytes): (Digest, u64)| {
             self.download_unless_proven(remote, digest, bytes, served.contains(&digest), progress)
@@ -101,6 +99,28 @@ impl Store {
         Ok(())
     }
 
+    /// Returns blobs that the host has served before, among which are those of `manifest` that any node knows of.
+    async fn served_blobs(
+        &self,
+        name: &Reference,
+        remote: &RemoteRepository,
+        manifest: &Manifest,
+    ) -> Result<BTreeSet<Digest>, StoreError> {
+        let blobs: Vec<Digest> =
+            manifest.layers.iter().chain([&manifest.config]).map(|part| part.digest).collect();
+        let mut served = BTreeSet::from_iter(self.recently_served(&remote.host, &blobs));
+        if let Some(peers) = self.peers() {
+            served.extend(peers.served_by(&remote.host, &blobs).await);
+        }
+        // Nodes forget this when they restart. The scan is slow in a store with thousands of images.
+        if blobs.iter().any(|blob| !served.contains(blob) && self.has_blob(blob)) {
+            let (store, host) = (self.clone(), name.host.clone());
+            let scan = tokio::task::spawn_blocking(move || store.blobs_served_by(&host));
+            served.extend(scan.await.map_err(std::io::Error::other)??);
+        }
+        Ok(served)
+    }
+
     /// Returns `None` if the configuration is invalid, which the subsequent `read_image` reports.
     fn layers_of(&self, manifest: &Manifest) -> Option<Vec<Layer>> {
         let config = &manifest.config.digest;
@@ -109,7 +129,8 @@ impl Store {
     }
 
     fn announce_layer(&self, layers: &[Layer], blob: Digest) {
-        if let Some((indexer, layer)) = self.indexer().zip(layers.iter().find(|layer| layer.blob == blob)) {
+        let stored = layers.iter().find(|layer| layer.blob == blob && self.has_blob(&blob));
+        if let Some((indexer, layer)) = self.indexer().zip(stored) {
             indexer.layer_pulled(*layer);
         }
     }
