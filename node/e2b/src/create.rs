@@ -4,6 +4,7 @@
 //! certainly left no sandbox behind.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::durability::WAKE_ON_REQUEST;
@@ -29,10 +30,11 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::dockerfile::{base_template, image_template};
+use crate::first_start::Unclaimed;
 use crate::lifecycle::timeout_seconds;
 use crate::network::Network;
 use crate::protocol::{error_body, permanent_failure, reject_fields};
-use crate::{built_in, header_rules, images, present, readiness, templates, volumes};
+use crate::{built_in, first_start, header_rules, images, present, readiness, templates, volumes};
 
 const FORKS_MAX: u32 = 100;
 /// Together these outlast a leader election.
@@ -138,7 +140,17 @@ pub(crate) async fn create(
     };
     check_key_reuse(&view, client_key)?;
     let sandbox_id = view.sandbox_id;
-    match readiness::wait(&requester, view, deadline).await {
+    let requester = Arc::new(requester);
+    let unclaimed = client_key.is_none().then(|| Unclaimed::new(requester.clone(), sandbox_id));
+    // A build has no ready command.
+    let ready = match create.timeout.filter(|_| create.build.is_some()) {
+        Some(timeout) => first_start::wait(&requester, view, timeout.seconds()).await,
+        None => readiness::wait(&requester, view, deadline).await,
+    };
+    if let Some(unclaimed) = unclaimed {
+        unclaimed.disarm();
+    }
+    match ready {
         Ok(view) => Ok((StatusCode::CREATED, Json(present::connection(&state, &requester, &view)))),
         // An earlier request with the client's key may have returned this sandbox, which would then hold data.
         Err(error) if client_key.is_some() => Err(error),
@@ -185,7 +197,7 @@ fn random_key() -> IdempotencyKey {
 }
 
 /// Repeats an idempotent operation while its outcome is unknown.
-async fn with_retries<T, F: Future<Output = Result<T, ApiError>>>(
+pub(crate) async fn with_retries<T, F: Future<Output = Result<T, ApiError>>>(
     deadline: Instant,
     attempt: impl Fn() -> F,
 ) -> Result<T, ApiError> {

@@ -8,6 +8,7 @@ mod builds;
 mod built_in;
 mod create;
 mod dockerfile;
+mod first_start;
 mod header_rules;
 mod images;
 mod lifecycle;

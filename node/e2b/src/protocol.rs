@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use atoll_api::tokens::ApiKey;
-use atoll_rest::adapter::{ApiError, ErrorMessage, QueryParams};
+use atoll_rest::adapter::{ApiError, ErrorMessage, QueryParams, RequestTimeout};
 use axum::Json;
 use axum::extract::Request;
 use axum::middleware::Next;
@@ -11,6 +11,8 @@ use axum::response::{IntoResponse, Response};
 use http::header::{ACCESS_CONTROL_EXPOSE_HEADERS, AUTHORIZATION, CONTENT_LENGTH};
 use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
 use serde_json::{Value, json};
+
+use crate::first_start;
 
 const NEXT_TOKEN: &str = "x-next-token";
 pub(crate) const PAGE_SIZE_MAX: u32 = 100;
@@ -21,6 +23,9 @@ pub(crate) async fn translate(mut request: Request, next: Next) -> Response {
         Some(value) => request.headers_mut().insert(AUTHORIZATION, value),
         None => request.headers_mut().remove(AUTHORIZATION),
     };
+    if request.method() == Method::POST && matches!(request.uri().path(), "/sandboxes" | "/v2/sandboxes") {
+        request.extensions_mut().insert(RequestTimeout(first_start::REQUEST_TIMEOUT));
+    }
     let (mut parts, body) = next.run(request).await.into_parts();
     parts.headers.append(ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static(NEXT_TOKEN));
     let Some(ErrorMessage(message)) = parts.extensions.remove() else {

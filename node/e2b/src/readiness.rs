@@ -79,7 +79,10 @@ async fn diagnose(requester: &Requester, view: &SandboxView) -> String {
     text
 }
 
-async fn wait_until_running(requester: &Requester, mut view: SandboxView) -> Result<SandboxView, ApiError> {
+pub(crate) async fn wait_until_running(
+    requester: &Requester,
+    mut view: SandboxView,
+) -> Result<SandboxView, ApiError> {
     loop {
         let template = templates::of_sandbox(&view.record.spec);
         match &view.record.phase {

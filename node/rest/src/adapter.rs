@@ -20,6 +20,10 @@ pub use crate::v1::secrets::{parse_spec as secret_spec, secret_name};
 #[derive(Debug, Clone)]
 pub struct PolicyRoute(pub Method, pub &'static str);
 
+/// A request extension that replaces the middleware's timeout.
+#[derive(Debug, Clone, Copy)]
+pub struct RequestTimeout(pub std::time::Duration);
+
 /// A response extension with the message of an [`ApiError`], for adapters that have their own error format.
 #[derive(Debug, Clone)]
 pub struct ErrorMessage(pub String);

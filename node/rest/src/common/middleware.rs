@@ -24,6 +24,7 @@ use super::present;
 use super::throttle::{self, Kind, LimitStatus, Throttle};
 use super::warnings::Warnings;
 use crate::RestState;
+use crate::adapter::RequestTimeout;
 use crate::v1::service;
 use crate::v1::tenancy::audit::{AuditGuard, AuditSlot};
 
@@ -131,7 +132,10 @@ async fn run_with_rate_limits(
 /// Returns a response even after a panic or timeout. If the connection just closed, SDKs would retry the
 /// request, even a create.
 async fn run_with_timeout(request: Request, next: Next) -> Response {
-    let deadline = request_timeout(request.method(), request.uri().path());
+    let deadline = match request.extensions().get() {
+        Some(RequestTimeout(timeout)) => *timeout,
+        None => request_timeout(request.method(), request.uri().path()),
+    };
     match tokio::time::timeout(deadline, AssertUnwindSafe(next.run(request)).catch_unwind()).await {
         Ok(Ok(response)) => response,
         Ok(Err(_)) => ApiError::Bug("a handler panicked".to_owned()).into_response(),

@@ -41,6 +41,10 @@ impl Timeout {
     pub fn new(seconds: u32, action: TimeoutAction) -> Timeout {
         Timeout { action, seconds, since_ms: 0 }
     }
+
+    pub fn seconds(&self) -> u32 {
+        self.seconds
+    }
 }
 
 fn after(start_ms: u64, seconds: u32) -> u64 {
