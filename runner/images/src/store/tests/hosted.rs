@@ -67,3 +67,20 @@ async fn rotated_password_file_is_used_without_a_restart() {
     fs::remove_file(file.password_file).unwrap();
     assert!(pull().await.unwrap_err().to_string().contains("password_file"));
 }
+
+#[tokio::test]
+#[ignore = "needs skopeo and a registry"]
+async fn layer_that_was_served_to_another_node_is_not_downloaded_again() {
+    let (dir, registry) = (tempfile::tempdir().unwrap(), ExternalRegistry::start().await);
+    publish(&registry, "A=1").await;
+    let (reference, first) = (format!("{}/app:1", registry.host()), store_at(&dir.path().join("first")));
+    let layer =
+        first.pull(&reference, credentials(), Progress::default()).await.unwrap().image.layers[0].blob;
+    let (second, peers) = super::peers::store_with_peers(&dir.path().join("second"));
+    peers.blobs.lock().insert(layer, content(first.open_local(&layer).unwrap().0));
+    *peers.served.lock() = first.recently_served(&registry.host(), &[layer]);
+
+    second.pull(&reference, credentials(), Progress::default()).await.unwrap();
+
+    assert!(second.has_blob(&layer) && second.recently_served(&registry.host(), &[layer]).is_empty());
+}

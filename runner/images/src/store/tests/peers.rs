@@ -12,6 +12,8 @@ use super::*;
 pub(super) struct FakePeers {
     pub(super) blobs: Mutex<HashMap<Digest, Vec<u8>>>,
     names: Mutex<HashMap<String, NameRecord>>,
+    /// The blobs that every registry has served to them.
+    pub(super) served: Mutex<Vec<Digest>>,
     /// Truncates the next response after this many bytes.
     truncate_after: Mutex<Option<usize>>,
     /// The start offset of each response.
@@ -29,6 +31,10 @@ impl Peers for FakePeers {
             content.truncate(after);
         }
         Some(PeerBlob { bytes: blob.len() as u64, from, content: Box::new(std::io::Cursor::new(content)) })
+    }
+
+    async fn served_by(&self, _host: &str, _blobs: &[Digest]) -> Vec<Digest> {
+        self.served.lock().clone()
     }
 
     async fn name(&self, name: &str) -> Option<NameRecord> {
