@@ -17,7 +17,7 @@ use tokio::task::spawn_blocking;
 use tracing::{debug, info};
 
 use super::cached_builds::{self, Candidate, Usage};
-use super::{BUSY_COOLDOWN_FACTOR, COOLDOWN_FACTOR, GarbageCollector, other_regions, root_digests};
+use super::{GarbageCollector, other_regions, root_digests};
 use crate::retention::manifest_of;
 
 /// Unused builds keep this fraction of the budget, so that a store that is full of other data still has a cache.
@@ -35,12 +35,7 @@ impl GarbageCollector {
             let sizes = spawn_blocking(move || store.blob_sizes().ok()).await.unwrap_or_default();
             self.pressure.measured = sizes.map(|sizes| (sizes.values().sum(), added_bytes));
         }
-        let is_cooling =
-            self.pressure.last_round.is_some_and(|(ended, took)| match self.pressure.is_at_rest() {
-                true => started < ended + took * COOLDOWN_FACTOR,
-                false => started < ended + (took * BUSY_COOLDOWN_FACTOR).min(self.pressure.release_delay / 2),
-            });
-        if is_cooling || !self.pressure.is_filling() {
+        if self.pressure.is_cooling_down(started) || !self.pressure.is_filling() {
             return;
         }
         if let Err(error) = self.evict(started).await {

@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 use atoll_api::ids::ImageRef;
 use atoll_consensus::state::change_log::ChangeCursor;
 
+use super::{BUSY_COOLDOWN_FACTOR, COOLDOWN_FACTOR};
+
 /// A create may have read an image's record just before its removal, or wait for a build that has just finished. This
 /// outlasts the operation's timeout, so its sandbox exists by then.
 const RELEASE_DELAY: Duration = Duration::from_secs(60);
@@ -56,7 +58,7 @@ impl Pressure {
         self.added.push_back((now, added_bytes));
     }
 
-    /// Returns the size above which the store evicts. It leaves room for what arrives until an eviction frees its blobs.
+    /// Returns the size above which the store evicts. It leaves free space for what arrives until an eviction frees its blobs.
     pub(super) fn target_bytes(&self) -> u64 {
         let (eighth, (least, most)) = (self.budget_bytes / 8, HEADROOM_EIGHTHS);
         self.budget_bytes - self.recent_bytes().clamp(least * eighth, most * eighth)
@@ -66,8 +68,13 @@ impl Pressure {
         self.added.back().zip(self.added.front()).map_or(0, |((_, new), (_, old))| new - old)
     }
 
-    pub(super) fn is_at_rest(&self) -> bool {
-        self.recent_bytes() == 0 && self.forgotten.is_empty()
+    /// Each round scans the whole store, so the next one waits, and longer if nothing arrives or is about to leave.
+    pub(super) fn is_cooling_down(&self, now: Instant) -> bool {
+        let (factor, cooldown_max) = match self.recent_bytes() == 0 && self.forgotten.is_empty() {
+            true => (COOLDOWN_FACTOR, 2 * self.release_delay),
+            false => (BUSY_COOLDOWN_FACTOR, self.release_delay / 3),
+        };
+        self.last_round.is_some_and(|(ended, took)| now < ended + cooldown_max.min(took * factor))
     }
 
     pub(super) fn is_filling(&self) -> bool {
