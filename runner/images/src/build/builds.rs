@@ -478,7 +478,7 @@ mod tests {
         let limits = BuildLimits { parallel_max: 1, open_max: 2, ..BuildLimits::default() };
         let (host, builds, _dir) = open(limits);
         let (first, second) =
-            (builds.start("a", request("x")).unwrap(), builds.start("b", request("x")).unwrap());
+            (builds.start("a", request("x")).unwrap(), builds.start("b", request("y")).unwrap());
 
         assert_eq!(builds.start("c", request("x")).unwrap_err(), StartError::Overloaded);
         assert_eq!(builds.start("../c", request("x")).unwrap_err(), StartError::BadId);
@@ -489,6 +489,16 @@ mod tests {
         host.resume.notify_one();
         assert!(matches!(final_state(second).await, BuildState::Built(_)));
         assert_eq!(host.peak.load(Ordering::SeqCst), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_different_steps_run_concurrently() {
+        let (host, builds, _dir) = open(BuildLimits { parallel_max: 3, ..BuildLimits::default() });
+        let _states =
+            [("a", "x"), ("b", "x"), ("c", "y")].map(|(id, step)| builds.start(id, request(step)).unwrap());
+        tokio::time::sleep(Duration::from_secs(10)).await;
+
+        assert_eq!(host.running.load(Ordering::SeqCst), 2);
     }
 
     #[tokio::test(start_paused = true)]

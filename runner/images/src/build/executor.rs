@@ -215,6 +215,8 @@ impl Executor<'_> {
                 (key, StepInputs::Copy(source, fetched))
             }
         };
+        // Concurrent builds with a common prefix wait for the first one, and then find its result in the cache.
+        let _running = self.host.cache_locks().lock(key).await;
         let output = match self.host.cached(&key).await {
             Some(output) => {
                 self.log.line(" ---> Using cache");

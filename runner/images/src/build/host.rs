@@ -91,7 +91,7 @@ pub trait BuildHost: Send + Sync + 'static {
     async fn add_layer(&self, tar: File) -> Result<Layer, BuildError>;
     /// Downloads a URL. Returns when its content was last modified, in Unix seconds, or 0 if that is unknown.
     async fn fetch(&self, url: &str, egress: &EgressPolicy, into: File) -> Result<i64, BuildError>;
-    /// Returns the locks for this host's cache mounts.
+    /// Returns the locks for this host's cache entries: steps and cache mounts.
     fn cache_locks(&self) -> &AsyncKeyedMutex<Digest>;
     /// Runs a command on `image` until it exits, and writes its output to `log`. No process outlives the
     /// step, even if the future is dropped.
