@@ -22,7 +22,8 @@ CHECKSUM = "sh -c 'cat /data/part-* | cksum'"
 
 def write_dataset(client: Client, parts: int) -> str:
     """Returns the dataset's checksum."""
-    client.api("POST", "/volumes", {"name": "dataset", "size": parts * PART_MIB * 9 // 8 // 1024 + 1})
+    volume = client.api("POST", "/volumes", {"name": "dataset", "size": parts * PART_MIB * 9 // 8 // 1024 + 1})
+    wait_until(lambda: client.api("GET", f"/volumes/{volume['id']}")["state"] == "ready", "it is ready", TIMEOUT_S)
     writer = client.create(volumes=[{"volumeId": "dataset", "mountPath": "/data"}])
     for part in range(parts):
         client.run(writer, f"sh -c 'head -c {PART_MIB}M /dev/urandom > /data/part-{part}'")
