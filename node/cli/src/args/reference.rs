@@ -12,7 +12,9 @@ const INTRODUCTION: &str = "# CLI reference
 
 <!-- Generated from node/cli/src/args.rs: ATOLL_UPDATE_DOCS=1 ATOLL_TEST_FILTER=cli_reference deploy/test.sh -->
 
-[Use the command line](../guides/commands.md) has examples. Commands that call the API also accept these options:
+[Use the command line](../guides/commands.md) has examples. An argument that commands share is described once. If it is positional, it comes first.
+
+Commands that call the API also accept these options:
 ";
 
 fn page() -> String {
@@ -26,8 +28,8 @@ fn page() -> String {
     page
 }
 
-/// Describes an option under the first command that has it, and links later commands to that description.
-/// `anchors` maps the table row of each option that was described to its command's section.
+/// Describes an argument under the first command that has it, and links later commands to that description.
+/// `anchors` maps the list item of each argument that was described to its command's section.
 fn write_subcommands(
     page: &mut String,
     parent: &Command,
@@ -48,18 +50,22 @@ fn write_subcommands(
         let mut described: Vec<&Arg> = Vec::new();
         let mut links: Vec<String> = Vec::new();
         for argument in command.get_positionals().chain(options).filter(is_specific).filter(is_documented) {
-            if let Some(long) = argument.get_long().filter(|_| !argument.is_required_set()) {
-                if let Some(anchor) = anchors.get(&row(argument)) {
-                    links.push(format!("[`--{long}`](#{anchor})"));
+            let label = match argument.get_long() {
+                Some(long) => (!argument.is_required_set()).then(|| format!("--{long}")),
+                None => (argument.get_index() == Some(1)).then(|| argument.to_string()),
+            };
+            if let Some(label) = label {
+                if let Some(anchor) = anchors.get(&item(argument)) {
+                    links.push(format!("[`{label}`](#{anchor})"));
                     continue;
                 }
-                anchors.insert(row(argument), name.replace(' ', "-"));
+                anchors.insert(item(argument), name.replace(' ', "-"));
             }
             described.push(argument);
         }
         write_arguments(page, described.into_iter());
         if !links.is_empty() {
-            writeln!(page, "\nShared options: {}.", links.join(", ")).unwrap();
+            writeln!(page, "\nShared: {}.", links.join(", ")).unwrap();
         }
         write_subcommands(page, command, shared, "###", anchors);
     }
@@ -70,13 +76,13 @@ fn is_documented(argument: &&Arg) -> bool {
 }
 
 fn write_arguments<'a>(page: &mut String, arguments: impl Iterator<Item = &'a Arg>) {
-    let rows: String = arguments.filter(is_documented).map(row).collect();
-    if !rows.is_empty() {
-        write!(page, "\n| Argument | Description |\n|---|---|\n{rows}").unwrap();
+    let items: String = arguments.filter(is_documented).map(item).collect();
+    if !items.is_empty() {
+        write!(page, "\n{items}").unwrap();
     }
 }
 
-fn row(argument: &Arg) -> String {
+fn item(argument: &Arg) -> String {
     let mut help = format!("{}.", argument.get_help().unwrap_or_else(|| panic!("{argument} has no help")));
     if argument.is_required_set() && !argument.is_positional() {
         help += " Required.";
@@ -98,7 +104,7 @@ fn row(argument: &Arg) -> String {
         write!(help, " Alias: `--{alias}`.").unwrap();
     }
     let short = argument.get_short().map(|short| format!("-{short}, ")).unwrap_or_default();
-    format!("| `{short}{argument}` | {help} |\n")
+    format!("- `{short}{argument}`: {help}\n")
 }
 
 #[test]
