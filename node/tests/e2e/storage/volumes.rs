@@ -282,6 +282,10 @@ fn failover(world: &World) {
     for user in &users {
         world.api(0, Method::POST, &format!("/sandbox/{}/backup", user.id), None).expect(200);
     }
+    let version = json!({ "volumeId": "moves@latest", "mountPath": DATA });
+    let body = json!({ "nodeId": world.cluster.node(users[0].owner).id, "volumes": [version] });
+    let reader = world.create_and_wait(0, body);
+    assert_eq!(world.exec(0, &reader, "touch own").0, 0);
     // Wait for two checkpoints, because the first may have started before the write.
     for round in 0..2 {
         let before = volume(0)["backupCreatedAt"].clone();
@@ -295,7 +299,7 @@ fn failover(world: &World) {
     let (lost, entry_node) = (users[0].owner, (users[0].owner + 1) % 3);
     world.cluster.kill(lost).unwrap();
 
-    for user in &users {
+    for user in users.iter().chain([&reader]) {
         world.eventually(FAILOVER_TIMEOUT, || {
             let run = json!({ "command": format!("cat {DATA}/file") });
             let request = world.toolbox(entry_node, user, Method::POST, "/process/execute").json(&run);
@@ -303,6 +307,7 @@ fn failover(world: &World) {
             (response.status == 200 && response.json()["result"] == "kept\n", response.body)
         });
     }
+    assert_eq!(world.exec(entry_node, &reader, &format!("ls {DATA}")).1, "file\n");
     let new_owner = volume(entry_node)["runnerId"].clone();
     for user in &users {
         assert_eq!(
