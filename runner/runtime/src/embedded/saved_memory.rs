@@ -27,6 +27,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use atoll_api::access::DAEMON_PORT;
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use rustix::fs::{Mode, OFlags, ResolveFlags, fchmod, mkdirat, openat2, syncfs};
 use rustix::io::Errno;
 use rustix::mount::MountAttrFlags;
@@ -60,12 +61,14 @@ const RESTORE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The restores of a batch of forks compete for the CPU with their probes.
 const PROBE_INTERVALS: RangeInclusive<Duration> = Duration::from_millis(5)..=Duration::from_millis(250);
 /// A SYN is lost if it arrives while gVisor takes over the devices, and TCP would retransmit it only after a
-/// second. The timeout doubles each time that it expires.
-const FIRST_PROBE_TIMEOUT: Duration = Duration::from_millis(25);
+/// second. Probes therefore overlap, and each may take as long as the restore has taken so far.
+const PROBE_TIMEOUTS: RangeInclusive<Duration> = Duration::from_millis(25)..=COMMAND_TIMEOUT;
 /// How long an imported memory image stays unpacked, so that the other forks of a batch can use it.
 const DISCARD_DELAY: Duration = Duration::from_secs(5);
 /// Extra memory that lets gVisor save a sandbox that is at its limit.
 const HEADROOM_BYTES: u64 = 256 << 20;
+/// The file in which gVisor saves the guest's pages.
+const PAGES_FILE: &str = "pages.img";
 /// Metadata stored next to gVisor's files in an exported memory image.
 const VERSIONS_FILE: &str = "programs.json";
 const VERSIONS_BYTES_MAX: u64 = 64 << 10;
@@ -432,7 +435,10 @@ fn create_dir_beneath(disk: &Path, path: &str) -> io::Result<OwnedFd> {
 pub(crate) fn discard(sandbox: &Sandbox) -> io::Result<()> {
     if sandbox.record().is_suspended {
         sandbox.update_record(|record| record.is_suspended = false)?;
+        // The last close frees the pages, and a resume need not wait for that.
+        let pages = open_file(&dir(&sandbox.dir).join(PAGES_FILE));
         remove(&dir(&sandbox.dir))?;
+        let _ = std::thread::Builder::new().spawn(move || drop(pages));
     }
     Ok(())
 }
@@ -440,12 +446,17 @@ pub(crate) fn discard(sandbox: &Sandbox) -> io::Result<()> {
 /// Waits for a restored sandbox's daemon to respond. Returns `false` on exit, timeout or cancellation.
 pub(crate) async fn wait_for_restore(context: &HostContext, live: &Arc<Live>) -> bool {
     let ready = async {
-        let (start, mut timeout) = (Instant::now(), FIRST_PROBE_TIMEOUT);
+        let (start, mut probes) = (Instant::now(), FuturesUnordered::new());
+        let mut next_probe = tokio::time::Instant::now();
         loop {
-            match tokio::time::timeout(timeout, probe_daemon(context, live)).await {
-                Ok(true) => break,
-                Ok(false) => tokio::time::sleep(poll_interval(start.elapsed(), PROBE_INTERVALS)).await,
-                Err(_) => timeout = COMMAND_TIMEOUT.min(timeout * 2),
+            tokio::select! {
+                Some(probed) = probes.next() => if probed == Ok(true) { break },
+                () = tokio::time::sleep_until(next_probe) => {
+                    let waited = start.elapsed();
+                    let timeout = waited.clamp(*PROBE_TIMEOUTS.start(), *PROBE_TIMEOUTS.end());
+                    probes.push(tokio::time::timeout(timeout, probe_daemon(context, live)));
+                    next_probe = tokio::time::Instant::now() + poll_interval(waited, PROBE_INTERVALS);
+                }
             }
         }
     };
