@@ -59,7 +59,8 @@ def main() -> None:
     parser.add_argument("--count", type=int, default=10_000)
     arguments = parser.parse_args()
     binary, count = arguments.binary, arguments.count
-    with start_cluster(binary, f"--nodes={NODES}", "--regions=eu", f"--sandboxes-max={count}") as cluster:
+    variables = {"ATOLL_CAPACITY_DISK_GIB": str(count)}
+    with start_cluster(binary, f"--nodes={NODES}", "--regions=eu", variables=variables) as cluster:
         empty = measure(cluster, settle_s=10, idle_s=30)
         with ThreadPoolExecutor(CONCURRENT_CREATES) as pool:
             list(pool.map(add_stopped, map(cluster.client, range(count))))

@@ -22,7 +22,8 @@ use crate::host::config_file;
 use crate::host::host_ranges::HostRanges;
 
 /// The settings that nodes take from the environment of `atoll dev`.
-const FORWARDED_SETTINGS: [&str; 12] = [
+const FORWARDED_SETTINGS: [&str; 13] = [
+    "ATOLL_CAPACITY_DISK_GIB",
     "ATOLL_CAPACITY_EVICT_ABOVE_PERCENT",
     "ATOLL_LINUX_VM_CLASS",
     "ATOLL_RUNTIME_BLOB_PRUNE_INTERVAL_S",
