@@ -77,7 +77,6 @@ fn page() -> String {
         if !table.is_empty() && !documentation(&item.attrs).is_empty() {
             let _ = write!(page, "{}\n\n", documentation(&item.attrs));
         }
-        page += "| Setting | Default | Description |\n|---|---|---|\n";
         let all_optional = has_serde_default(&item.attrs);
         for field in &item.fields {
             let name = field.ident.as_ref().expect("fields have names").to_string();
@@ -95,22 +94,23 @@ fn page() -> String {
             let description = documentation(&field.attrs);
             assert!(!description.is_empty(), "{type_name}.{name} has no doc comment");
             let default = default(field, &kind, all_optional, &defaults[&name]);
-            let _ = writeln!(page, "| `{name}` | {default} | {} |", description.replace('|', "\\|"));
+            let _ = writeln!(page, "- `{name}`: {description}{default}");
         }
     }
     page
 }
 
+/// Returns the sentence that follows a description. That of an optional setting names the default itself.
 fn default(field: &Field, kind: &str, all_optional: bool, value: &Value) -> String {
     match value {
         _ if !all_optional && !has_serde_default(&field.attrs) && !kind.starts_with("Option") => {
-            "**required**".to_owned()
+            " **Required.**".to_owned()
         }
         // Serialization skips flags that are off.
-        Value::Null if kind == "bool" => "`false`".to_owned(),
-        Value::Null => "–".to_owned(),
-        Value::Array(values) if values.is_empty() => "–".to_owned(),
-        value => format!("`{value}`"),
+        Value::Null if kind == "bool" => " Default: `false`.".to_owned(),
+        Value::Null => String::new(),
+        Value::Array(values) if values.is_empty() => String::new(),
+        value => format!(" Default: `{value}`."),
     }
 }
 
