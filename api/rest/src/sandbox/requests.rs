@@ -45,7 +45,7 @@ pub struct CreateSandbox {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub target: Option<String>,
     /// The ID of the node to start on, for administrators who test a node. The sandbox can still move later. Cannot
-    /// be combined with `volumes`, `linkedSandbox` or `queueTimeout`.
+    /// be combined with `linkedSandbox`, `queueTimeout`, or a volume that is not mounted as a version.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node_id: Option<String>,
     /// Not supported yet.
