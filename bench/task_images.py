@@ -8,7 +8,7 @@ import json
 import platform
 import random
 import tarfile
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -52,7 +52,8 @@ def make_layer(name: str, mib: int, files: dict[str, bytes], links: dict[str, st
             entry.type, entry.size, entry.linkname, entry.mode = kind, len(content), target, 0o755
             tar.addfile(entry, io.BytesIO(content))
 
-        for path in "bin", "etc", "root", "tmp", "opt", f"opt/{name}":
+        parents = sorted(str(parent) for path in files for parent in Path(path).parents[:-1])
+        for path in dict.fromkeys(["bin", "etc", "root", "tmp", "opt", f"opt/{name}", *parents]):
             add(path, tarfile.DIRTYPE)
         for path, content in (files | filler).items():
             add(path, tarfile.REGTYPE, content)
@@ -78,15 +79,30 @@ def task_layer(number: int) -> Layer:
     return make_layer(f"task-{number}", TASK_MIB, {"task": str(number).encode()}, {})
 
 
+# Returns one layer of the image with a given number.
+LayerSource = Callable[[int], Layer]
+EVALUATION_LAYERS: Sequence[LayerSource] = (
+    lambda number: base_layer(number % BASES),
+    lambda number: dependency_layer(number % DEPENDENCIES),
+    task_layer,
+)
+
+
+def blob_of(source: LayerSource, number: int) -> bytes:
+    return source(number).blob
+
+
 class TaskImages:
     """Image N has its number in the file /task. A blob is known once its manifest has been requested."""
 
-    def __init__(self) -> None:
+    def __init__(self, sources: Sequence[LayerSource] = EVALUATION_LAYERS) -> None:
+        self.sources = sources
         self.blobs: dict[str, Callable[[], bytes]] = {}
         self.manifests: dict[str, bytes] = {}
-        for number in range(DEPENDENCIES):
-            base_layer(number % BASES)
-            dependency_layer(number)
+        # Generate the shared layers before anything is measured.
+        for source in sources[:-1]:
+            for number in range(DEPENDENCIES):
+                source(number)
 
     def manifest(self, version: str) -> bytes | None:
         """Takes a task's number or a digest."""
@@ -96,7 +112,7 @@ class TaskImages:
         return self.manifests.get(version)
 
     def make_manifest(self, number: int) -> bytes:
-        layers = [base_layer(number % BASES), dependency_layer(number % DEPENDENCIES), task_layer(number)]
+        layers = [source(number) for source in self.sources]
         settings = {
             "os": "linux",
             "architecture": "arm64" if platform.machine() == "aarch64" else "amd64",
@@ -105,9 +121,8 @@ class TaskImages:
         }
         config = json.dumps(settings).encode()
         self.blobs[digest_of(config)] = lambda: config
-        self.blobs[layers[0].digest] = lambda: base_layer(number % BASES).blob
-        self.blobs[layers[1].digest] = lambda: dependency_layer(number % DEPENDENCIES).blob
-        self.blobs[layers[2].digest] = lambda: task_layer(number).blob
+        for layer, source in zip(layers, self.sources, strict=True):
+            self.blobs[layer.digest] = functools.partial(blob_of, source, number)
         kind = f"{OCI}.layer.v1.tar+gzip"
         manifest = {
             "schemaVersion": 2,

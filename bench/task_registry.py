@@ -3,12 +3,12 @@
 import enum
 import itertools
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-from task_images import MANIFEST, TaskImages, digest_of
+from task_images import EVALUATION_LAYERS, MANIFEST, LayerSource, TaskImages, digest_of
 
 # While the registry limits requests, it refuses one in this many.
 REFUSED_EVERY = 10
@@ -23,9 +23,9 @@ class Health(enum.Enum):
 class Registry(ThreadingHTTPServer):
     request_queue_size = 256
 
-    def __init__(self) -> None:
+    def __init__(self, sources: Sequence[LayerSource]) -> None:
         super().__init__(("127.0.0.1", 0), Handler)
-        self.images, self.health, self.requests = TaskImages(), Health.UP, itertools.count()
+        self.images, self.health, self.requests = TaskImages(sources), Health.UP, itertools.count()
         # The digest and size of each download of a blob.
         self.downloads: list[tuple[str, int]] = []
 
@@ -75,8 +75,8 @@ class Handler(BaseHTTPRequestHandler):
 
 
 @contextmanager
-def start_registry() -> Iterator[Registry]:
-    with Registry() as registry:
+def start_registry(sources: Sequence[LayerSource] = EVALUATION_LAYERS) -> Iterator[Registry]:
+    with Registry(sources) as registry:
         thread = threading.Thread(target=registry.serve_forever)
         thread.start()
         try:
