@@ -6,6 +6,7 @@
 PYTHON_SDK=daytona==0.226.1
 PYTHON_SDK_2='daytona[v0-sdk]==2.24.0'
 NODE_SDK=@daytonaio/sdk@0.218.0
+NODE_SDK_2=@daytona/sdk@2.24.0
 NEWEST_PYTHON_SDK=daytona==0.245.0
 NEWEST_NODE_SDK=@daytonaio/sdk@0.230.0
 # 0.110.2 is the last version that uses the API's own toolbox routes.
@@ -14,10 +15,10 @@ OLDER_PYTHON_SDK_2='daytona[v0-sdk]==2.13.0'
 # Mastra and ComputeSDK pin these versions.
 OLDER_NODE_SDKS=(@daytonaio/sdk@0.143.0 @daytonaio/sdk@0.192.0)
 # E2B's clients, and a framework that uses them. Releases before 2.51 use older routes.
-E2B_PYTHON_SDK=(e2b==2.68.0 e2b-code-interpreter==2.11.16 openai-agents==0.30.0)
-E2B_DESKTOP_SDK=e2b-desktop==2.7.2
+E2B_PYTHON_SDK=(e2b==2.69.0 e2b-code-interpreter==2.11.19 openai-agents==0.30.0)
+E2B_DESKTOP_SDK=e2b-desktop==2.7.3
 OLDER_E2B_PYTHON_SDK=e2b==2.30.0
-E2B_NODE_SDK=(e2b@2.62.1 @e2b/code-interpreter@2.9.1)
+E2B_NODE_SDK=(e2b@2.70.0 @e2b/code-interpreter@2.9.1)
 OLDER_E2B_NODE_SDK=e2b@2.31.0
 # TypeScript, a browser driver, an MCP client, an OpenID Connect provider and a mail server.
 NODE_TOOLS=(ts-node@10.9.2 typescript@5.9.3 puppeteer-core@24.10.0 @modelcontextprotocol/sdk@1.29.0
@@ -242,6 +243,20 @@ with_all_sdks() {
   export ATOLL_NODE_MODULES=$fixture/node/node_modules
 }
 
+with_node_22() {
+  export ATOLL_NODE_22=node
+  [ "$(node --print 'parseInt(process.versions.node)')" -lt 22 ] || return 0
+  command -v micromamba >/dev/null || die "the newest JavaScript SDKs need Node.js 22, or micromamba to install it"
+  cached conda_install nodejs=22
+  ATOLL_NODE_22=$fixture/conda/bin/node
+}
+
+with_node_sdk_2() {
+  with_node_22
+  cached npm_install "$NODE_SDK_2"
+  export ATOLL_SECOND_NODE_MODULES=$fixture/node/node_modules
+}
+
 with_older_node_sdks() {
   local sdk
   export ATOLL_OLDER_NODE_MODULES=
@@ -274,11 +289,9 @@ with_e2b_sdks() {
   cached npm_install "$OLDER_E2B_NODE_SDK"
   export ATOLL_OLDER_E2B_NODE_MODULES=$fixture/node/node_modules
   cached npm_install "${E2B_NODE_SDK[@]}"
-  export ATOLL_E2B_NODE_MODULES=$fixture/node/node_modules ATOLL_E2B_NODE=node
-  [ "$(node --print 'parseInt(process.versions.node)')" -lt 22 ] || return 0
-  command -v micromamba >/dev/null || die "E2B's JavaScript SDK needs Node.js 22, or micromamba to install it"
-  cached conda_install nodejs=22
-  ATOLL_E2B_NODE=$fixture/conda/bin/node
+  export ATOLL_E2B_NODE_MODULES=$fixture/node/node_modules
+  with_node_22
+  export ATOLL_E2B_NODE=$ATOLL_NODE_22
 }
 
 with_schemathesis() {

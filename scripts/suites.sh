@@ -138,7 +138,7 @@ run_slow() {
   rust_tests slow "${options[@]}"
 }
 
-prepare_sdks() { with_snapshot desktop; with_registry_tools; with_all_sdks; }
+prepare_sdks() { with_snapshot desktop; with_registry_tools; with_all_sdks; with_node_sdk_2; }
 run_sdks() { rust_tests sdks; }
 
 prepare_e2b() {

@@ -13,7 +13,7 @@ const { Sandbox, Template, waitForFile, waitForPort, waitForProcess, waitForURL 
 const IS_OLDER = process.argv[2] === 'older-javascript'
 const NOT_CALLED = [
   // Atoll does not support these.
-  /^Sandbox\.getMcp(Token|Url)$/,
+  /^Sandbox\.(getMcpToken|getMcpUrl|setPausedRetention)$/,
   // These only pass a public image's name to fromImage.
   /^TemplateBase\.from(Alpine|Arch|Bun|Debian|Fedora|Node|Python|Ubuntu)Image$/,
   // These pass a command to runCmd or setStartCmd, for a program that no built-in template has.
@@ -217,6 +217,11 @@ test('templates', async (t) => {
   assert.equal((await Template.assignTags('derived', ['stable'])).buildId, build.buildId)
   await Template.removeTags('derived', 'default')
   assert.deepEqual((await Template.getTags('derived')).map(({ tag }) => tag), ['stable'])
+  if (IS_OLDER) return
+  assert.ok((await Template.list().nextItems()).some(({ names }) => names.includes('web')))
+  assert.equal((await Template.getInfo('web')).buildCount, 1)
+  assert.equal((await Template.listBuilds('web').nextItems()).length, 1)
+  assert.deepEqual([await Template.delete('web'), await Template.exists('web')], [true, false])
 })
 
 test('code interpreter', { skip: IS_OLDER && 'the interpreter package requires a newer SDK' }, async (t) => {

@@ -80,6 +80,7 @@ pub fn groups() -> Vec<Group> {
                 sdk::SECRETS,
                 sdk::SNAPSHOTS,
                 sdk::API_V2,
+                sdk::NPM_API_V2,
                 builds::TESTS,
             ],
             &[],

@@ -175,6 +175,7 @@ fn api(world: &World) {
         json!({ "dnsServers": ["192.0.2.1"] }),
         json!({ "denyOut": ["2001:db8::/32"] }),
         json!({ "exposeLocalhostPorts": false }),
+        json!({ "rules": { "example.org": [{ "transform": { "body": { "resolveSecrets": ["a"] } } }] } }),
         json!({ "futureRule": false }),
     ] {
         post("/v2/sandboxes", json!({ "templateID": template, "network": network })).expect(400);
@@ -188,6 +189,8 @@ fn api(world: &World) {
     let sandbox = Connection::new(world, &tenant.key, id);
     assert_eq!(created["envdAccessToken"], sandbox.access_token);
     assert_eq!(sandbox.statuses(), [200; 3]);
+    call(world, &tenant.key, Method::PUT, &format!("{path}/disk"), json!({ "diskSizeMB": 20480 }))
+        .expect(501);
     check_credential_scopes(&sandbox);
     check_template_permission(world, &tenant, id);
     assert!(!call(world, &tenant.key, Method::GET, &path, Value::Null).expect(200).body.contains("sbx_"));

@@ -50,6 +50,12 @@ pub const API_V2: &[TestCase] = &[
     ("python_sdk_2_mixes_api_v1_and_v2", mixed_versions),
 ];
 
+pub const NPM_API_V2: &[TestCase] = &[("main_flows_work_from_the_npm_sdk_2", |world| {
+    let mut node = with_timeout(&fixture("ATOLL_NODE_22"));
+    node.env("NODE_EXTRA_CA_CERTS", &world.cluster.ready.ca_cert).arg(Path::new(SCRIPTS).join("v2.mjs"));
+    run_scenario(world, &mut node);
+})];
+
 pub const RECENT_FEATURES: &[TestCase] = &[("recent_features_of_the_python_sdks_work", |world| {
     let pythons = fixture("ATOLL_SECOND_PYTHONS");
     let mut newest = with_timeout(pythons.split_whitespace().next().expect("an interpreter"));
