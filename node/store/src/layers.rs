@@ -75,6 +75,7 @@ pub struct LayerCache {
     holders: locality::Holders,
     warming: warming::Jobs,
     fresh: verify::FreshLayers,
+    verified: verify::VerifiedLayers,
 }
 
 impl LayerCache {
@@ -89,6 +90,7 @@ impl LayerCache {
             holders: locality::Holders::default(),
             warming: warming::Jobs::default(),
             fresh: verify::FreshLayers::default(),
+            verified: verify::VerifiedLayers::default(),
         });
         cache.node.store.set_indexer(Arc::<LayerCache>::downgrade(&cache));
         cache
