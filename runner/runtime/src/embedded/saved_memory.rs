@@ -65,6 +65,8 @@ const PROBE_INTERVALS: RangeInclusive<Duration> = Duration::from_millis(5)..=Dur
 const PROBE_TIMEOUTS: RangeInclusive<Duration> = Duration::from_millis(25)..=COMMAND_TIMEOUT;
 /// How long an imported memory image stays unpacked, so that the other forks of a batch can use it.
 const DISCARD_DELAY: Duration = Duration::from_secs(5);
+/// gVisor still reads the pages when a resume returns. The last close frees them, which would delay the first request.
+const PAGES_CLOSE_DELAY: Duration = Duration::from_secs(1);
 /// Extra memory that lets gVisor save a sandbox that is at its limit.
 const HEADROOM_BYTES: u64 = 256 << 20;
 /// The file in which gVisor saves the guest's pages.
@@ -435,10 +437,12 @@ fn create_dir_beneath(disk: &Path, path: &str) -> io::Result<OwnedFd> {
 pub(crate) fn discard(sandbox: &Sandbox) -> io::Result<()> {
     if sandbox.record().is_suspended {
         sandbox.update_record(|record| record.is_suspended = false)?;
-        // The last close frees the pages, and a resume need not wait for that.
         let pages = open_file(&dir(&sandbox.dir).join(PAGES_FILE));
         remove(&dir(&sandbox.dir))?;
-        let _ = std::thread::Builder::new().spawn(move || drop(pages));
+        let _ = std::thread::Builder::new().spawn(move || {
+            std::thread::sleep(PAGES_CLOSE_DELAY);
+            drop(pages);
+        });
     }
     Ok(())
 }
