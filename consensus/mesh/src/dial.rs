@@ -63,7 +63,7 @@ pub enum IdleTimer {
 /// Longer than a failover, which takes 8 to 10 s even if the failed node was the region's leader.
 pub const DIAL_DEADLINE_MS: u64 = 15_000;
 /// How long a dial may wait for a sandbox to start or wake. Dozens may do so at once, or wait for others to pause.
-pub const WAKE_DEADLINE_MS: u64 = 60_000;
+pub const WAKE_DEADLINE_MS: u64 = 120_000;
 
 /// An error from connecting to a sandbox, classified by how the client can react.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

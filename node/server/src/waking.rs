@@ -24,8 +24,12 @@ const WAKER_KEY_NAME: &str = "a visitor";
 /// How long to retry a closed port. The sandbox's entrypoint may start listening later than its daemon.
 const PORT_READY_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a request waits for capacity in a full region. This leaves time to start the sandbox.
-const CAPACITY_TIMEOUT: Duration = Duration::from_millis(WAKE_DEADLINE_MS - 10_000);
+/// How long a request waits for a start that it has not caused.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a request waits in a full region in which no waiting request gets capacity.
+const CAPACITY_TIMEOUT: Duration = Duration::from_secs(50);
+/// The same wait while others do. This leaves time to start the sandbox.
+const CAPACITY_TIMEOUT_MAX: Duration = Duration::from_millis(WAKE_DEADLINE_MS - 10_000);
 const CAPACITY_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The cooldown after a failed start, so that requests do not cause a restart loop.
 const FAILURE_COOLDOWN: Duration = Duration::from_secs(10);
@@ -38,6 +42,8 @@ pub struct WakingDialer {
     locks: AsyncKeyedMutex<SandboxId>,
     /// When each sandbox last failed to wake.
     failures: Mutex<HashMap<SandboxId, Instant>>,
+    /// When a request that had to wait has last got capacity.
+    admitted_at: Mutex<Option<Instant>>,
 }
 
 #[async_trait]
@@ -57,7 +63,8 @@ impl Dial for WakingDialer {
         request_id: &RequestId,
         idle_timer: IdleTimer,
     ) -> Result<ByteStream, DialError> {
-        let deadline = Instant::now() + Duration::from_millis(WAKE_DEADLINE_MS);
+        let began = Instant::now();
+        let deadline = began + Duration::from_millis(WAKE_DEADLINE_MS);
         let mut dialled = self.dial.dial(sandbox, request_id, idle_timer).await;
         let was_starting = matches!(dialled, Err(DialError::Starting));
         while matches!(dialled, Err(DialError::Starting)) {
@@ -65,7 +72,7 @@ impl Dial for WakingDialer {
                 sleep(POLL_INTERVAL).await;
                 self.dial.dial(sandbox, request_id, idle_timer).await
             };
-            dialled = timeout_at(deadline, again).await.map_err(|_| DialError::Starting)?;
+            dialled = timeout_at(began + START_TIMEOUT, again).await.map_err(|_| DialError::Starting)?;
         }
         if was_starting && matches!(dialled, Err(DialError::PortClosed { .. })) {
             let opened = timeout_at(deadline, self.dial_new_port(sandbox, request_id, idle_timer));
@@ -104,6 +111,7 @@ impl WakingDialer {
             control,
             locks: AsyncKeyedMutex::default(),
             failures: Mutex::default(),
+            admitted_at: Mutex::default(),
         }
     }
 
@@ -160,15 +168,20 @@ impl WakingDialer {
             }
         }
         info!(%sandbox_id, %request_id, "waking a sandbox for an incoming request");
+        let mut has_waited = false;
         let started = loop {
             match self.perform(&caller, request_id, Start { sandbox: sandbox_id.into() }).await {
                 // Other sandboxes may pause before the dial's deadline.
-                Err(OpError::NoCapacity(_)) if began.elapsed() < CAPACITY_TIMEOUT => {
+                Err(OpError::NoCapacity(_)) if Instant::now() < self.capacity_deadline(began) => {
+                    has_waited = true;
                     sleep(CAPACITY_RETRY_DELAY).await
                 }
                 started => break started,
             }
         };
+        if has_waited && started.is_ok() {
+            *self.admitted_at.lock() = Some(Instant::now());
+        }
         let is_running = started.map(|started| matches!(started.record.phase, Phase::Running | Phase::Lost));
         if !matches!(is_running, Ok(true) | Err(OpError::NoCapacity(_))) {
             self.failures.lock().insert(sandbox_id, Instant::now());
@@ -188,9 +201,34 @@ impl WakingDialer {
         A::read(self.control.perform(caller, request_id, op.into()).await?)
     }
 
+    fn capacity_deadline(&self, began: Instant) -> Instant {
+        capacity_deadline(began, *self.admitted_at.lock())
+    }
+
     fn has_failed_recently(&self, sandbox_id: SandboxId) -> bool {
         let mut failures = self.failures.lock();
         failures.retain(|_, failed_at| failed_at.elapsed() < FAILURE_COOLDOWN);
         failures.contains_key(&sandbox_id)
+    }
+}
+
+/// A burst of requests is served in waves, each of which waits for the previous one to become idle and pause.
+fn capacity_deadline(began: Instant, admitted_at: Option<Instant>) -> Instant {
+    (admitted_at.unwrap_or(began).max(began) + CAPACITY_TIMEOUT).min(began + CAPACITY_TIMEOUT_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_waits_longer_for_capacity_while_others_get_it() {
+        let origin = Instant::now();
+        let at = |seconds| origin + Duration::from_secs(seconds);
+
+        let deadlines =
+            [None, Some(0), Some(130), Some(200)].map(|seconds| capacity_deadline(at(100), seconds.map(at)));
+
+        assert_eq!(deadlines, [150, 150, 180, 210].map(at));
     }
 }
