@@ -39,9 +39,10 @@ WAIT_FOR_SERVER = "until /bin/bash -c ': </dev/tcp/127.0.0.1/8000'; do /bin/slee
 
 
 class Workspace:
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: Client, creator: Client) -> None:
+        """Placement prefers the node that receives the create."""
         self.client, self.requests = client, 0
-        self.sandbox = client.create(public=True, disk=1, labels={"atoll/pause-after-idle": "3600"})
+        self.sandbox = creator.create(public=True, disk=1, labels={"atoll/pause-after-idle": "3600"})
         client.run(self.sandbox, f"setsid python3 -c '{SERVER}' </dev/null >/dev/null 2>&1 &")
         client.run(self.sandbox, WAIT_FOR_SERVER)
 
@@ -153,8 +154,8 @@ def idle_cpus(cluster: Cluster, settle_s: int) -> float:
 def measure(cluster: Cluster, count: int) -> Iterator[tuple[str, str]]:
     client, workspaces = cluster.client(0), []
     empty_cpus = idle_cpus(cluster, 10)
-    for _ in range(count):
-        workspaces.append(Workspace(client))
+    for number in range(count):
+        workspaces.append(Workspace(client, cluster.client(number)))
         workspaces[-1].pause()
     wakes, pauses = wake_and_pause(workspaces * 2)
     yield "Workspaces held, each woken twice", str(count)
@@ -191,7 +192,8 @@ def main() -> None:
     parser.add_argument("--slots", type=int, default=7, help="how many can run on each node")
     arguments = parser.parse_args()
     options = f"--nodes={NODES}", "--regions=eu", "--runtime=gvisor", f"--sandboxes-max={arguments.slots}"
-    with start_cluster(arguments.binary, *options) as cluster:
+    variables = {"ATOLL_CAPACITY_DISK_GIB": str(arguments.count)}
+    with start_cluster(arguments.binary, *options, variables=variables) as cluster:
         for row in measure(cluster, arguments.count):
             print("|", " | ".join(row), "|", flush=True)
 
