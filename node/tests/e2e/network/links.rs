@@ -14,6 +14,11 @@ pub const TESTS: &[TestCase] = &[
 
 pub const DOCKER_TESTS: &[TestCase] = &[("docker_rejects_linked_sandboxes", no_links)];
 
+// The exit statuses of curl.
+const REACHED: i64 = 0;
+const UNKNOWN_HOST: i64 = 6;
+const REFUSED: i64 = 7;
+
 fn link(parent: &str, extra: Value) -> Value {
     let mut body = json!({ "linkedSandbox": parent, "autoDeleteInterval": 0 });
     body.as_object_mut().unwrap().extend(extra.as_object().unwrap().clone());
@@ -24,8 +29,11 @@ fn serve(world: &World, sandbox: &TestSandbox<'_>) {
     world.serve(sandbox, 3000, "python3 -m http.server --bind 0.0.0.0 3000");
 }
 
-fn reaches(world: &World, from: &TestSandbox<'_>, host: &str) -> bool {
-    world.exec(0, from, &format!("curl -sf -m 5 -o /dev/null http://{host}:3000/")).0 == 0
+/// The request has no time limit, because a busy host can keep a sandbox off the CPU for seconds.
+#[track_caller]
+fn assert_request(world: &World, from: &TestSandbox<'_>, host: &str, expected: i64) {
+    let (status, error) = world.exec(0, from, &format!("curl -sSf -o /dev/null http://{host}:3000/"));
+    assert_eq!(status, expected, "{host}: {error}");
 }
 
 fn linked(world: &World) {
@@ -53,12 +61,13 @@ fn linked(world: &World) {
         (&cache, "linked_db"),
         (&db, &*cache.id),
     ] {
-        assert!(reaches(world, from, host), "{host}");
+        assert_request(world, from, host, REACHED);
     }
     let address = world.exec(0, &app, "tail -1 /etc/hosts | cut -f1").1;
-    assert!(reaches(world, &db, address.trim()), "{address}");
-    for host in [address.trim(), "Linked-app", &app.id] {
-        assert!(!reaches(world, &unlinked, host), "{host}");
+    assert_request(world, &db, address.trim(), REACHED);
+    assert_request(world, &unlinked, address.trim(), REFUSED);
+    for host in ["Linked-app", &app.id] {
+        assert_request(world, &unlinked, host, UNKNOWN_HOST);
     }
 
     let response = world.api(1, Method::POST, &format!("/sandbox/{}/autodelete/60", db.id), None);
@@ -70,7 +79,7 @@ fn linked(world: &World) {
     world.api(2, Method::POST, "/sandbox/Linked-app/start", None).expect(200);
     let db = world.create_with(2, link("Linked-app", json!({ "name": "linked_db" })));
     serve(world, &db);
-    assert!(reaches(world, &app, "linked_db"));
+    assert_request(world, &app, "linked_db", REACHED);
 }
 
 fn across_regions(world: &World) {

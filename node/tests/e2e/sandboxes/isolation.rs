@@ -413,7 +413,7 @@ fn network(world: &World) {
     assert_unreachable(&format!("{gateway}:{http}"));
     assert_unreachable(&format!("{gateway}:{ssh}"));
     // Control: the same probe reaches the sandbox itself, so the failures above are due to isolation.
-    let self_probe = format!("timeout 3 bash -c 'exec 3<>/dev/tcp/{}/7000'; echo $?", address(world, &first));
+    let self_probe = format!("bash -c 'exec 3<>/dev/tcp/{}/7000'; echo $?", address(world, &first));
     assert_eq!(world.exec(1, &first, &self_probe).1.trim(), "0");
 }
 

@@ -110,7 +110,7 @@ fn proxied(world: &World) {
     }
     let other = world.non_owner(&sandbox);
     let path = format!("/sandbox/{}", sandbox.id);
-    let fetch = || world.exec(other, &sandbox, &format!("curl -s --max-time 5 {TARGET_URL}"));
+    let fetch = || world.exec(other, &sandbox, &format!("curl -s {TARGET_URL}"));
     let change = |url: &str| {
         let body = json!({ "outboundProxyUrl": url });
         world.api(1, Method::POST, &format!("{path}/network-settings"), Some(body))
