@@ -211,10 +211,11 @@ def measure(args: argparse.Namespace, registry: Registry) -> Iterator[Row]:
         yield from rows
         yield from measure_faults(cluster, registry, args.count, args.outage_s)
         yield measure_builds(cluster, registry, args.count // 5 if args.builds is None else args.builds)
-    if args.no_docker or not docker_has_runsc():
+    docker_count = args.count if args.docker_count is None else args.docker_count
+    if not docker_count or not docker_has_runsc():
         yield "Docker with runsc", "not measured"
         return
-    reference = run_in_docker(registry, args.count, disk_mib)
+    reference = run_in_docker(registry, docker_count, disk_mib)
     yield "Docker with runsc and the same disk", f"{reference}; last tenth: {reference.slowdown()}"
     if reference.per_minute():
         yield "Tasks per minute against Docker", f"{run.per_minute() / reference.per_minute():.2f} times"
@@ -226,7 +227,7 @@ def main() -> None:
     parser.add_argument("--count", type=int, default=5000, help="the number of images")
     parser.add_argument("--builds", type=int, help="the number of Dockerfiles (default: a fifth of --count)")
     parser.add_argument("--outage-s", type=float, default=60)
-    parser.add_argument("--no-docker", action="store_true")
+    parser.add_argument("--docker-count", type=int, help="the number of images for Docker (default: --count)")
     parser.add_argument("--logs", type=Path, help="an existing directory for the nodes' logs")
     args = parser.parse_args()
     print("| Measurement | Result |\n|---|---|")
