@@ -37,7 +37,7 @@ GRPC=grpcio==1.86.1
 VITE=vite@6.3.5
 DJANGO=django==4.2.23
 # Agent frameworks and coding agents. The pages in docs/integrations list the same versions.
-HARBOR=('harbor[daytona,e2b]==0.26.0' "${E2B_PYTHON_SDK[0]}")
+HARBOR=('harbor[daytona,e2b]==0.26.0' e2b==2.68.1)
 INSPECT=(inspect-ai==0.3.298 inspect-sandboxes==0.6.1)
 LANGCHAIN=(langchain-daytona==0.0.9 deepagents==0.7.32 langchain-tests==1.1.9)
 OPENAI_AGENTS=('openai-agents[daytona]==0.30.0')
