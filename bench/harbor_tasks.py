@@ -31,14 +31,15 @@ HARBOR_OPTIONS = {
     # Memory overcommit is the host's setting, and these images have no /etc/profile that resets the PATH.
     "e2b": ["--ek=allow_memory_overcommit=false", "--ek=restore_login_path=false"],
 }
+HOST_PROGRAMS = "/bin/bash", "/bin/install"
 PASSED = "reward 1"
 
 
 @functools.cache
 def shell_layer() -> Layer:
-    """Has BusyBox, the host's Bash, and the account `user`, which an E2B template needs and this BusyBox cannot add."""
-    libraries = re.findall(r"/\S+", subprocess.check_output(["ldd", "/bin/bash"], text=True))
-    files = {path.lstrip("/"): Path(path).read_bytes() for path in ["/bin/busybox", "/bin/bash", *libraries]}
+    """Has BusyBox, the programs that it lacks, and the account `user`, which an E2B template needs and it cannot add."""
+    libraries = re.findall(r"(/\S+) \(", subprocess.check_output(["ldd", *HOST_PROGRAMS], text=True))
+    files = {path.lstrip("/"): Path(path).read_bytes() for path in ["/bin/busybox", *HOST_PROGRAMS, *libraries]}
     files["etc/passwd"] = b"root:x:0:0::/root:/bin/bash\nuser:x:1000:1000::/home/user:/bin/bash\n"
     files["etc/group"] = b"root:x:0:\nuser:x:1000:\n"
     applets = subprocess.check_output(["/bin/busybox", "--list"], text=True).split()
