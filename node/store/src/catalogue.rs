@@ -21,6 +21,7 @@ use atoll_consensus::state::cluster::{
 };
 pub use build::Builder;
 use futures_util::future::BoxFuture;
+pub(crate) use plan::expected_worker;
 use plan::{ActiveAttempts, Task};
 pub use pull::Puller;
 use tokio::task::{AbortHandle, Id, JoinSet};

@@ -54,6 +54,20 @@ pub fn tasks(
     queue.into_iter().map(task).collect()
 }
 
+/// Returns the node of `home` that prepares an unfinished snapshot, or that will.
+pub fn expected_worker(
+    snapshot: &SnapshotRecord,
+    home: &RegionName,
+    cluster: &ClusterState,
+    region: &RegionState,
+) -> Option<NodeId> {
+    if !snapshot.state.is_unfinished() || snapshot.made_in.as_ref() != Some(home) {
+        return None;
+    }
+    let level = cluster.default_isolation_for(snapshot.organization_id?);
+    worker_for(snapshot, &offering(region, &workers(region), level), region)
+}
+
 /// Whether this attempt is still wanted: this node has claimed it, or may still do so.
 pub fn is_wanted(me: NodeId, snapshot: Option<&SnapshotRecord>, attempt: u64) -> bool {
     snapshot.is_some_and(|snapshot| {
@@ -79,12 +93,16 @@ fn should_start(me: NodeId, snapshot: &SnapshotRecord, workers: &[NodeId], regio
     if !matches!(snapshot.source, SnapshotSource::Image { .. } | SnapshotSource::Build { .. }) {
         return false;
     }
-    match snapshot.worker.filter(|_| snapshot.state.is_in_progress()) {
-        // This process has no such job, so the claim was left by a previous process.
-        Some(worker) if worker == me => true,
-        Some(worker) => !is_up(region, worker) && chosen(snapshot, workers) == Some(me),
-        None => chosen(snapshot, workers) == Some(me),
-    }
+    // This process has no such job, so its node's claim was left by a previous process.
+    claimant(snapshot) == Some(me) || worker_for(snapshot, workers, region) == Some(me)
+}
+
+fn worker_for(snapshot: &SnapshotRecord, workers: &[NodeId], region: &RegionState) -> Option<NodeId> {
+    claimant(snapshot).filter(|worker| is_up(region, *worker)).or_else(|| chosen(snapshot, workers))
+}
+
+fn claimant(snapshot: &SnapshotRecord) -> Option<NodeId> {
+    snapshot.worker.filter(|_| snapshot.state.is_in_progress())
 }
 
 fn is_up(region: &RegionState, node_id: NodeId) -> bool {
@@ -230,6 +248,22 @@ mod tests {
         assert_eq!(assigned(1, &cluster, &self::region(&[Cordoned, Down])).len(), 60);
         let us = tasks(NodeId(1), &"us".parse().unwrap(), &cluster, &region, &ActiveAttempts::new(), 100);
         assert!(us.is_empty(), "the snapshots belong to another region");
+    }
+
+    #[test]
+    fn the_expected_worker_is_the_node_that_starts_the_snapshot() {
+        let (cluster, region) = (cluster((0..20).map(snapshot)), region(&[Ready, Ready, Ready]));
+        let expected = |snapshot| expected_worker(&snapshot, &eu(), &cluster, &region);
+
+        for me in 1..=3 {
+            for (id, _) in assigned(me, &cluster, &region) {
+                assert_eq!(expected(snapshot(id)), Some(NodeId(me)));
+            }
+            let (state, worker) = (SnapshotState::Pulling, Some(NodeId(me)));
+            assert_eq!(expected(SnapshotRecord { state, worker, ..snapshot(0) }), worker);
+        }
+        assert_eq!(expected(SnapshotRecord { state: SnapshotState::Active, ..snapshot(0) }), None);
+        assert_eq!(expected(SnapshotRecord { made_in: "us".parse().ok(), ..snapshot(0) }), None);
     }
 
     #[test]

@@ -13,6 +13,7 @@ use rand::seq::IndexedRandom;
 
 use super::LayerCache;
 use crate::blobs::{BlobRequest, BlobResponse};
+use crate::catalogue::expected_worker;
 
 /// Fetching a smaller image costs less than forwarding the sandbox's traffic to another node.
 const IMAGE_BYTES_MIN: u64 = 8 << 20;
@@ -50,9 +51,17 @@ impl Holders {
 }
 
 impl LayerCache {
-    /// Returns the node that placement should prefer: this node, unless only others have the snapshot's image.
+    /// Returns the node that placement should prefer: this node, unless only others have the snapshot's image or
+    /// another is about to build it.
     pub fn preferred_node(self: &Arc<Self>, snapshot: &SnapshotRecord, region: &RegionName) -> NodeId {
         let me = self.node.me;
+        let worker = self
+            .node
+            .cluster
+            .read(|cluster| self.node.region.read(|state| expected_worker(snapshot, region, cluster, state)));
+        if let Some(worker) = worker {
+            return worker;
+        }
         let mut holders = self.image_holders(snapshot, region);
         if holders.is_empty() || holders.contains(&me) {
             return me;
