@@ -37,7 +37,7 @@ PASSED = "reward 1"
 
 @functools.cache
 def shell_layer() -> Layer:
-    """Has BusyBox, the programs that it lacks, and the account `user`, which an E2B template needs and it cannot add."""
+    """Has BusyBox, the programs that it lacks, and the account `user`, which an E2B template needs."""
     libraries = re.findall(r"(/\S+) \(", subprocess.check_output(["ldd", *HOST_PROGRAMS], text=True))
     files = {path.lstrip("/"): Path(path).read_bytes() for path in ["/bin/busybox", *HOST_PROGRAMS, *libraries]}
     files["etc/passwd"] = b"root:x:0:0::/root:/bin/bash\nuser:x:1000:1000::/home/user:/bin/bash\n"
