@@ -67,7 +67,8 @@ class Writer:
         wait_until(lambda: len(self.commits) > seen + 1, description=f"{self.name} commits")
         _, writers, counts = zip(*self.commits.copy(), strict=True)
         self.test.assertEqual([pair for pair in itertools.pairwise(counts) if pair[0] >= pair[1]], [], self.name)
-        self.test.assertEqual(len(set(writers)), processes, self.name)
+        if processes:
+            self.test.assertEqual(len(set(writers)), processes, self.name)
 
     def longest_gap_s(self, since):
         return max(b[0] - a[0] for a, b in itertools.pairwise(self.commits.copy()) if b[0] > since)

@@ -53,9 +53,6 @@ class Workload:
         world, nodes = self.world, self.world.nodes[self.region]
         node = nodes[step % len(nodes)]
         world.execute(node, self.sandbox, f"echo {step} >saved-{step}")
-        world.api(node, "POST", f"/sandbox/{self.sandbox}/backup")
-        # A failover before the save may have discarded the write.
-        world.execute(node, self.sandbox, f"grep -qx {step} saved-{step}")
         self.saved.add(str(step))
         if step % STEPS_PER_CREATE == 0:
             # The intervals remove a sandbox whose delete fails.

@@ -1,14 +1,9 @@
 """What a worker knows about its sandboxes and volumes."""
 
-import math
 import time
-from datetime import datetime
 
 from errors import Violation
 from file_model import FileModel, WrongFiles
-
-# The API's times have a resolution of a millisecond.
-CLOCK_MARGIN_S = 0.002
 
 
 class Disk:
@@ -17,9 +12,6 @@ class Disk:
         self.model = FileModel(files)
         self.failover = None
         self.verified_at = time.time()
-
-    def has_failed_over(self, record):
-        return record.get("lastFailover") not in (None, self.failover)
 
     def blame_fault(self, effect):
         """Fails unless a fault of this disk's node since the last verification can have that effect."""
@@ -33,20 +25,14 @@ class Disk:
 
     def verify(self, record, found, read_at):
         """Compares the files that were found with the model. `record` is the API's description of the disk."""
-        restored_from = None
-        if self.has_failed_over(record):
+        if record.get("lastFailover") not in (None, self.failover):
             self.blame_fault(f"has failed over ({record['lastFailover']})")
             self.run.history.count("failovers")
-            created_at = datetime.fromisoformat(record["lastFailover"]["checkpointCreatedAt"]).timestamp()
-            # After several faults, the time describes only the last failover.
-            is_single = len(self.run.timeline.since(self.verified_at)) == 1
-            restored_from = created_at - CLOCK_MARGIN_S if is_single else -math.inf
         try:
-            lost = self.model.verify(found, time.time(), restored_from)
+            self.model.verify(found)
         except WrongFiles as error:
             raise Violation(f"{self.id}: {error}") from None
-        self.run.history.record(self.id, f"has {len(found)} files on {record['runnerId']}, and lost {lost} writes")
-        self.run.history.count("writes lost in failovers", lost)
+        self.run.history.record(self.id, f"has {len(found)} files on {record['runnerId']}")
         self.failover, self.node_id, self.verified_at = record.get("lastFailover"), record["runnerId"], read_at
 
 

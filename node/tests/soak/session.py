@@ -103,17 +103,6 @@ class Session:
             disk.verify(record, {name.removeprefix("./"): digest for digest, name in lines}, read_at)
         sandbox.must_have_marker = True
 
-    def has_failed_over(self):
-        return any(disk.has_failed_over(self.record(disk)) for disk in self.sandbox.disks)
-
-    def mark_saved(self):
-        """Records a successful save. After a failover in the meantime, it is unknown which files were saved."""
-        if self.has_failed_over():
-            return False
-        for disk in self.sandbox.disks:
-            disk.model.mark_saved()
-        return True
-
     def expect_result(self, actual, expected, description):
         """Accepts a wrong result only if a fault has restarted the sandbox since it was verified."""
         if actual == expected:
@@ -136,10 +125,10 @@ class Session:
             change = f"{source} >new && echo '{digest}  new' | sha256sum --check --quiet && mv new {name}"
         self.run.history.record(self.sandbox.id, f"sets {name} of {disk.id} to {digest}")
         disk.model.begin_write(name, digest)
-        # A sandbox that has restarted may have older files, and must not be changed before it is verified.
+        # A restart since the last verification must not go unnoticed.
         guard = f"test -e {self.sandbox.marker} || exit {RESTARTED}"
         exit_code, output = run_script(f"{guard}; cd {disk.directory} && {change}")
         self.expect_result(exit_code, 0, f"the exit code of a write ({output[-500:]!r})")
-        disk.model.acknowledge(time.time())
+        disk.model.acknowledge()
         if disk is self.sandbox.volume:
             self.run.history.count("work: write_to_volume")

@@ -26,7 +26,6 @@ def stop(session):
         record = session.clients.api("GET", session.sandbox.path)
         if (record["state"], record["backupState"]) != ("stopped", "Completed"):
             raise Unavailable(f"the sandbox is {record['state']}, and its backup is {record['backupState']}")
-    session.mark_saved()
     rest(session, "stopped")
 
 
@@ -34,7 +33,6 @@ def daytona_pause(session):
     daytona = session.daytona
     with session.call("Daytona pause"):
         daytona.pause(CLIENT_TIMEOUT_S)
-    session.mark_saved()
     rest(session, "paused")
 
 
@@ -44,14 +42,12 @@ def e2b_pause(session):
         # The SDK returns False for a sandbox that is not running, which saves nothing.
         if not e2b.pause():
             raise Unavailable("the sandbox is not running")
-    session.mark_saved()
     rest(session, "paused")
 
 
 def backup(session):
     with session.call("backup"):
         session.clients.api("POST", f"{session.sandbox.path}/backup")
-    session.mark_saved()
 
 
 def checkpoint(session):
@@ -74,8 +70,7 @@ def checkpoint(session):
             if is_draining and error.status_code == 504 and "is still being saved" in str(error):
                 raise Unavailable(str(error)) from error
             raise
-    if session.mark_saved():
-        sandbox.checkpoints[name] = sandbox.model.files
+    sandbox.checkpoints[name] = sandbox.model.files
 
 
 def roll_back(session):
@@ -87,16 +82,12 @@ def roll_back(session):
     sandbox.model.begin(sandbox.checkpoints[name])
     with session.call(f"roll back to {name}"):
         session.clients.atoll.restore_checkpoint(sandbox.id, name)
-    sandbox.model.acknowledge(time.time())
-    sandbox.model.mark_saved()
+    sandbox.model.acknowledge()
     session.verify()
 
 
 def adopt_fork(session, fork_id):
     parent = session.sandbox
-    # After a failover in the meantime, it is unknown which files were copied.
-    if session.has_failed_over():
-        return session.worker.delete(fork_id)
     session.worker.adopt(fork_id, f"a fork of {parent.id}", parent.model.files, has_service=parent.has_service)
 
 

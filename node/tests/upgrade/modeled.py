@@ -1,6 +1,5 @@
-"""Sandboxes with a model of their contents. Only the loss of its own node may cost a sandbox anything."""
+"""Sandboxes with a model of their contents. The loss of its own node costs a sandbox only its processes."""
 
-import time
 from urllib.parse import urlsplit
 
 from file_model import FileModel
@@ -26,42 +25,34 @@ class Files:
         self.change()
 
     def change(self) -> None:
-        """Makes a saved write and then another, which only a pause saves."""
         self._execute(f"pgrep -xf '{PROCESS}' || {{ setsid nohup {PROCESS} >/dev/null 2>&1 & }}")
         wait_until(self._pid, description=f"the process of {self.id} runs")
         self.pid = self._pid()
         self._write()
-        self.world.admin.run(f"atoll api -X POST sandbox/{self.id}/backup")
-        self.model.mark_saved()
-        self._write()
         if self.resting_state == "paused":
             self.world.admin.run(f"atoll sandbox pause {self.id}")
-            self.model.mark_saved()
         self.node = self.world.owner(self.region, self.id)
 
     def verify(self, lost: Machine | None = None) -> None:
         if lost is not self.node:
             self._wait_for(self.resting_state)
-        self._compare(restored_from=0 if lost is self.node else None)
+        self.verify_files()
         if lost is not self.node:
             self.world.assertEqual(self._pid(), self.pid, f"{self.id} has lost its process")
 
-    def verify_restored(self) -> None:
-        self._compare(restored_from=None)
-
-    def _compare(self, restored_from: float | None) -> None:
+    def verify_files(self) -> None:
         if self.resting_state == "paused":
             self.world.admin.eventually(f"atoll sandbox start {self.id}")
         self._wait_for("started")
         listing = self.world.admin.eventually(f"atoll sandbox exec {self.id} 'cd {DIRECTORY} && sha256sum *'")
         found = {name: digest for digest, name in map(str.split, listing.splitlines())}
-        self.model.verify(found, time.time(), restored_from)
+        self.model.verify(found)
 
     def _write(self) -> None:
         name, self.writes = str(self.writes % FILE_COUNT), self.writes + 1
         output = self._execute(f"cd {DIRECTORY} && head -c 1M /dev/urandom >.new && mv .new {name} && sha256sum {name}")
         self.model.begin_write(name, output.split()[0])
-        self.model.acknowledge(time.time())
+        self.model.acknowledge()
 
     def _wait_for(self, state: str) -> None:
         wait_until(
@@ -87,25 +78,20 @@ class Database:
         self.change()
 
     def change(self) -> None:
-        """Saves the commits so far. The client makes the changes."""
-        _, _, self.saved_rows = self.writer.commits[-1]
-        self.world.admin.run(f"atoll api -X POST sandbox/{self.id}/backup")
+        """The client makes the changes."""
         self.node = self.world.owner(self.region, self.id)
 
     def verify(self, lost: Machine | None = None) -> None:
         if lost is self.node:
-            commits, seen = self.writer.commits, len(self.writer.commits)
-            wait_until(lambda: len(commits) > seen + 1, description=f"{self.writer.name} commits")
-            after_restart = [rows for _, process, rows in commits.copy() if process != commits[0][1]]
-            self.world.assertEqual([rows for rows in after_restart if rows <= self.saved_rows], [], self.writer.name)
-            del commits[:-1]
+            self.writer.check(processes=None)
+            del self.writer.commits[:-1]
         self.writer.check()
 
     def stop_client(self) -> None:
         self.writer.stopped.set()
         _, _, self.final_rows = self.writer.commits[-1]
 
-    def verify_restored(self) -> None:
+    def verify_files(self) -> None:
         self.world.admin.eventually(f"atoll sandbox exec {self.id} true")
         query = "select *, (select count(*) from t) from pragma_integrity_check"
         program = f'import sqlite3; print(*sqlite3.connect("{self.path}").execute("{query}").fetchone())'

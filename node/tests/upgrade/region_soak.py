@@ -48,7 +48,7 @@ class Soak(Deployment):
             self.assertFalse(workload.lost_files())
         for sandbox in self.modeled:
             with self.subTest(sandbox.id), self.diagnosing(sandbox.id):
-                sandbox.verify_restored()
+                sandbox.verify_files()
 
     def after_fault(self, kind, node):
         self.wait_until_healed()
