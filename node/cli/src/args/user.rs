@@ -159,7 +159,7 @@ pub struct SandboxFilter {
 pub struct ExecArgs {
     #[command(flatten)]
     pub stdio: StdioArgs,
-    /// Keep stderr separate from stdout, and pass binary output through unchanged.
+    /// Keep stderr separate from stdout.
     #[arg(long, conflicts_with = "tty")]
     pub separate_stderr: bool,
     #[command(flatten)]
