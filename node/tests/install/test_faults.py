@@ -36,7 +36,7 @@ class Reboots(ThreeNodeTest):
         self.create_sandbox("paused", self.second)
         self.admin.run("atoll sandbox exec paused 'setsid nohup sleep 7777 >/dev/null 2>&1 &'")
         pid = self.admin.eventually("atoll sandbox exec paused 'pgrep -x sleep'")
-        self.admin.run("atoll sandbox pause paused")
+        self.pause("paused")
 
         self.second.shut_down()
         self.second.boot()

@@ -85,6 +85,17 @@ class ClusterTest(MachineTest):
         listed = json.loads(self.admin.run("atoll region list --output json").stdout)
         return {region["name"]: region["nodes"] for region in listed}
 
+    def pause(self, sandbox):
+        """Repeats the request while the memory is being replicated, which can take longer than one request waits."""
+
+        def is_saved():
+            result = self.admin.attempt(f"atoll sandbox pause {sandbox}")
+            if result.returncode:
+                self.assertIn("the sandbox is paused, but its memory", result.stderr, self.admin.recent_log())
+            return result.returncode == 0
+
+        wait_until(is_saved, description=f"the memory of {sandbox} is replicated")
+
     def back_up(self, options="", status=0):
         command = f"atoll cluster backup /var/lib/backup --passphrase-file <(echo passphrase) {options}"
         return self.admin.run(command, status)

@@ -30,7 +30,7 @@ class Files:
         self.pid = self._pid()
         self._write()
         if self.resting_state == "paused":
-            self.world.admin.run(f"atoll sandbox pause {self.id}")
+            self.world.pause(self.id)
         self.node = self.world.owner(self.region, self.id)
 
     def verify(self, lost: Machine | None = None) -> None:
