@@ -57,6 +57,7 @@ const HINTS: &[(&str, &str)] = &[
     ("v2/reservations/*", "sandboxes need no reservations"),
     ("v2/sandboxes/gpu", "sandboxes have no GPUs"),
     ("v2/sandboxes/macos", "nodes run Linux"),
+    ("v2/sandboxes/windows", "nodes run Linux"),
     ("v2/usage/*", "see /api/organizations/ID/usage/days"),
     ("users/*", "the cluster's identity provider manages accounts and multi-factor authentication"),
 ];

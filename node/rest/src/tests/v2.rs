@@ -194,6 +194,7 @@ async fn errors_have_expected_codes() {
         ("POST", "sandboxes/from-snapshot", json!({"snapshot": "mine"}), 404, "SNAPSHOT_NOT_FOUND"),
         ("POST", "sandboxes/box/snapshots", json!({}), 400, "BAD_REQUEST"),
         ("POST", "sandboxes/gpu", json!({}), 501, "NOT_IMPLEMENTED"),
+        ("POST", "sandboxes/windows", json!({"image": "base"}), 501, "NOT_IMPLEMENTED"),
         (
             "POST",
             "images",
