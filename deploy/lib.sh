@@ -141,7 +141,7 @@ stop_build() {
 }
 minutes() { printf '%d:%02d' $(($1 / 60)) $(($1 % 60)); }
 
-GO=1.27.3
+GO=1.27.5
 # build_with_go FOLDER PACKAGE@VERSION…: those programs. Brings a Go where there is no recent one.
 # GO_LDFLAGS adds linker flags. GO_AFTER_BUILD names a command that gets FOLDER, and runs with the same Go and modules.
 # GO_BEFORE_BUILD names a command that runs once the modules are downloaded.
