@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs small Harbor tasks with one image each on three gVisor nodes, through the Daytona API and the E2B API.
+"""Runs small Harbor tasks with one image each on three nodes, through the Daytona API and the E2B API.
 
     sudo PATH=$(deploy/gvisor.sh --cached):$PATH bench/harbor_tasks.py target/release/atoll --harbor VENV
 
@@ -25,7 +25,7 @@ from task_images import Layer, make_layer
 from task_registry import Registry, start_registry
 
 NODES, IDLE_TIMEOUT_S = 3, 600
-CLUSTER_OPTIONS = f"--nodes={NODES}", "--regions=eu", "--runtime=gvisor", "--separate-layers", "--sandboxes-max=100"
+CLUSTER_OPTIONS = f"--nodes={NODES}", "--regions=eu", "--separate-layers", "--sandboxes-max=100"
 HARBOR_OPTIONS = {
     "daytona": [],
     # Memory overcommit is the host's setting, and these images have no /etc/profile that resets the PATH.
@@ -102,7 +102,7 @@ def measure(args: argparse.Namespace, registry: Registry, api: str, directory: P
         write_task(directory / f"tasks/task-{number}", registry.image(number), number)
     command = [args.harbor.absolute() / "bin/harbor", "run", "--path=tasks", "--agent=oracle", f"--env={api}"]
     command += ["--job-name=job", "--quiet", f"--n-concurrent={args.concurrency}", *HARBOR_OPTIONS[api]]
-    with start_cluster(args.atoll, *CLUSTER_OPTIONS, save_logs_to=directory) as cluster:
+    with start_cluster(args.atoll, *CLUSTER_OPTIONS, f"--runtime={args.runtime}", save_logs_to=directory) as cluster:
         logs = [Path(node["data_dir"], "node.log") for node in cluster.nodes]
         wait_until(lambda: all("base image is" in log.read_text() for log in logs), "nodes are idle", IDLE_TIMEOUT_S)
         before, started = cpu_seconds(cluster), time.monotonic()
@@ -126,6 +126,7 @@ def main() -> None:
     parser.add_argument("--harbor", type=Path, required=True, metavar="VENV", help="Harbor's virtual environment")
     parser.add_argument("--count", type=int, default=1200, help="the number of tasks")
     parser.add_argument("--api", choices=HARBOR_OPTIONS, help="the API to use (default: both)")
+    parser.add_argument("--runtime", choices=["gvisor", "embedded"], default="gvisor", help="as for `atoll dev`")
     parser.add_argument("--concurrency", type=int, default=16, help="the number of tasks that run at once")
     parser.add_argument("--logs", type=Path, help="a new directory for Harbor's results and the nodes' logs")
     args = parser.parse_args()
