@@ -1,4 +1,4 @@
-"""A read-only registry on loopback for the images of task_images.py. It counts what it serves, and can fail."""
+"""A read-only registry for the images of task_images.py. It counts what it serves, and can fail."""
 
 import enum
 import itertools
@@ -23,8 +23,8 @@ class Health(enum.Enum):
 class Registry(ThreadingHTTPServer):
     request_queue_size = 256
 
-    def __init__(self, sources: Sequence[LayerSource]) -> None:
-        super().__init__(("127.0.0.1", 0), Handler)
+    def __init__(self, sources: Sequence[LayerSource], address: str) -> None:
+        super().__init__((address, 0), Handler)
         self.images, self.health, self.requests = TaskImages(sources), Health.UP, itertools.count()
         # The digest and size of each download of a blob.
         self.downloads: list[tuple[str, int]] = []
@@ -75,8 +75,10 @@ class Handler(BaseHTTPRequestHandler):
 
 
 @contextmanager
-def start_registry(sources: Sequence[LayerSource] = EVALUATION_LAYERS) -> Iterator[Registry]:
-    with Registry(sources) as registry:
+def start_registry(
+    sources: Sequence[LayerSource] = EVALUATION_LAYERS, address: str = "127.0.0.1"
+) -> Iterator[Registry]:
+    with Registry(sources, address) as registry:
         thread = threading.Thread(target=registry.serve_forever)
         thread.start()
         try:

@@ -24,7 +24,7 @@ run_on_machines() {
   export ATOLL_CACHE_DIR ATOLL_MACHINES_WORK=$directory ATOLL_MACHINES_CGROUPS="${hierarchies[*]}"
   export PYTHONPATH=${root:?}/node/tests:$root/bench:$root/scripts/tests
   # These tests combine the helpers of other suites.
-  [ "$1" != upgrade ] || PYTHONPATH+=$(printf ':%s' "$root"/node/tests/{upgrade,install,regions,soak})
+  [[ $1 != @(upgrade|mixed_soak) ]] || PYTHONPATH+=$(printf ':%s' "$root"/node/tests/{upgrade,install,regions,soak})
   unset {http,https,all}_proxy {HTTP,HTTPS,ALL}_PROXY
   # Suites that need a resolver start it on the bridge's address.
   echo "nameserver 192.0.2.254" >"$directory/resolv.conf"

@@ -29,7 +29,7 @@ SUITES=(
   scale "200 simulated nodes; 50 real nodes and a large job on a release build (ATOLL_SCALE_OPTIONS overrides options of bench/scale.py)"
   stopped "the mounts, loop devices and create latency of an installed node with ATOLL_STOPPED_COUNT (2000) stopped sandboxes"
   benchmarks "the main rows of bench/RESULTS.md beside the previous release (ATOLL_BENCHMARKS_OPTIONS has options of bench/compare.py)"
-  soak "random faults on a release build: SDK work on three nodes (ATOLL_SOAK_OPTIONS), then two regions of machines (ATOLL_SOAK_MINUTES)"
+  soak "random faults on a release build: SDK work on three nodes (ATOLL_SOAK_OPTIONS), then mixed work on three machines, and two regions (ATOLL_SOAK_MINUTES each)"
   join "joining, replacing and resetting nodes, cluster checks, support bundles and clients on another machine, in network namespaces"
   regions "three regions of installed machines on slow links: partitions, a lost region, and ATOLL_REGIONS_MINUTES of random faults"
   fuzz "parser fuzzing, and more generated API requests"
@@ -287,7 +287,14 @@ run_benchmarks() {
   count_passed
 }
 
-prepare_soak() { with_snapshot; with_gvisor; with_soak_sdks; with_debian_machines; with_released_packages "${RELEASES[-1]}"; }
+prepare_soak() {
+  with_snapshot
+  with_gvisor
+  with_soak_sdks
+  with_debian_machines
+  install_packages busybox-static
+  if is_selected regions; then with_released_packages "${RELEASES[-1]}"; fi
+}
 run_soak() {
   local options
   read -ra options <<<"${ATOLL_SOAK_OPTIONS:-}"
@@ -297,9 +304,9 @@ run_soak() {
     node/tests/soak/run.sh --logs "$CARGO_TARGET_DIR/test-logs/soak" "${options[@]}"
     count_passed
   fi
-  if is_selected regions; then
-    ATOLL_TEST_TIMEOUT_S=${ATOLL_TEST_TIMEOUT_S:-$((60 * (ATOLL_SOAK_MINUTES + 90)))} node/tests/machines/run.sh upgrade region_soak
-  fi
+  export ATOLL_TEST_TIMEOUT_S=${ATOLL_TEST_TIMEOUT_S:-$((60 * (ATOLL_SOAK_MINUTES + 90)))}
+  if is_selected mixed_work; then node/tests/machines/run.sh mixed_soak; fi
+  if is_selected regions; then node/tests/machines/run.sh upgrade region_soak; fi
 }
 
 prepare_join() { with_snapshot; with_gvisor; with_pinned_sdks; with_e2b_sdks; with_debian_machines; install_packages openssh-client; }

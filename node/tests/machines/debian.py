@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import subprocess
 import uuid
 from functools import cache
 from pathlib import Path
@@ -82,6 +83,14 @@ class DebianMachine(Machine):
 
     def journal(self):
         return self.run("journalctl --sync; journalctl --no-pager").stdout
+
+    def keep_journal(self, suite):
+        """Copies the journal of all boots to target/test-logs/SUITE. The machine may be off."""
+        directory = Path(os.environ["CARGO_TARGET_DIR"], "test-logs", suite)
+        directory.mkdir(parents=True, exist_ok=True)
+        command = ["journalctl", "--directory", "/var/log/journal", "--output", "short-precise"]
+        with (directory / f"{self.name}.log").open("w") as file:
+            subprocess.run(["chroot", self.root, *command], stdout=file, stderr=file, check=False)
 
     def recent_log(self):
         return self.attempt("journalctl --no-pager --lines 40").stdout

@@ -1,10 +1,7 @@
 """Regions of machines that start on the previous release, with sandboxes in use."""
 
-import os
-import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
-from pathlib import Path
 
 from machines import INSTALL, WORK, BindMount, DebianMachine
 from machines.machine import Machine
@@ -15,15 +12,6 @@ from world import World
 
 # The network storage, as the test process and the machines see it.
 STORAGE, BACKUPS = WORK / "backups", "/var/backups/atoll"
-JOURNALS = Path(os.environ["CARGO_TARGET_DIR"]) / "test-logs/upgrade"
-
-
-def keep_journal(machine: Machine) -> None:
-    """Copies the journal of all boots to the host. The machine may be off."""
-    JOURNALS.mkdir(parents=True, exist_ok=True)
-    command = ["journalctl", "--directory", "/var/log/journal", "--output", "short-precise"]
-    with (JOURNALS / f"{machine.name}.log").open("w") as file:
-        subprocess.run(["chroot", machine.root, *command], stdout=file, stderr=file, check=False)
 
 
 class Deployment(ReleasesTest, World):
@@ -46,7 +34,7 @@ class Deployment(ReleasesTest, World):
     def boot(self, machine: Machine) -> Machine:
         machine.bind_mounts.append(BindMount(STORAGE, BACKUPS, "rw"))
         super().boot(machine)
-        self.addCleanup(keep_journal, machine)
+        self.addCleanup(machine.keep_journal, "upgrade")
         return machine
 
     def machine(self, debian: int = 12) -> DebianMachine:
