@@ -18,6 +18,8 @@ from dev_cluster import ApiError, Client, Cluster, runner_dir, start_cluster, wa
 
 NODES, PART_MIB, CONCURRENT_CREATES, TIMEOUT_S = 3, 64, 6, 1800
 CHECKSUM = "sh -c 'cat /data/part-* | cksum'"
+# A pipe would cost more than the reads.
+READ = "sh -c 'for part in /data/part-*; do dd if=$part of=/dev/null bs=4M status=none || exit; done'"
 
 
 def write_dataset(client: Client, parts: int) -> str:
@@ -68,9 +70,11 @@ def measure(cluster: Cluster, count: int, parts: int) -> Iterator[tuple[str, str
 
     started = time.perf_counter()
     with ThreadPoolExecutor(count) as pool:
-        assert set(pool.map(lambda reader: client.run(reader, CHECKSUM), readers)) == {checksum}
+        list(pool.map(lambda reader: client.run(reader, READ), readers))
     elapsed = time.perf_counter() - started
     yield f"All read {size >> 20} MiB at once", f"{elapsed:.1f} s, {count * (size >> 20) / elapsed:.0f} MiB/s"
+    for reader in {reader["runnerId"]: reader for reader in readers}.values():
+        assert client.run(reader, CHECKSUM) == checksum, f"{reader['id']} has another dataset"
 
     def copies(sizes: Iterator[int]) -> str:
         return ", ".join(f"{total / size:.2f}" for total in sizes)
