@@ -63,7 +63,7 @@ variable "settings" {
 }
 
 variable "runtime_settings" {
-  description = "More lines of each node's table [runtime], such as after_restart = \"start\"."
+  description = "More lines of each node's table [runtime], such as after_restart = \"stop\"."
   type        = string
   default     = ""
 }

@@ -70,8 +70,8 @@ class PowerCuts(ThreeNodeTest):
 
         self.wait_until_healthy()
         self.assertEqual(self.info("web")["labels"]["acknowledged"], "yes")
-        self.admin.eventually("atoll sandbox start web; atoll sandbox exec web true")
         self.assert_has_file("web")
+        self.assertEqual(self.info("web")["lastTermination"]["reason"], "node_restarted")
 
 
 class LinkFaults(ThreeNodeTest):

@@ -112,8 +112,8 @@ pub struct RuntimeConfig {
     /// Number of prepared slots of the embedded runtime (namespaces, cgroup, network, empty disk). A burst of up to this many creates is as
     /// fast as a single one. Each takes about 1 MB of memory.
     pub parked: usize,
-    /// What happens to running sandboxes that are still on the machine when it reboots. `"auto"` resumes saved processes and restarts
-    /// sandboxes with services or an entrypoint, `"start"` also restarts the others, and `"stop"` leaves all of them stopped.
+    /// What happens to running sandboxes that are still on the machine when it reboots. `"start"` resumes saved processes and restarts
+    /// the other sandboxes, `"auto"` restarts only those with services or an entrypoint, and `"stop"` leaves all of them stopped.
     pub after_restart: AfterRestart,
     /// How many seconds a [shutdown](failures.md#shutdowns) of the machine may take to move and save its sandboxes, from 15 to 240. It
     /// must be less than the time after which your provider cuts the power. Default: 110.

@@ -244,11 +244,11 @@ pub struct Counts {
 #[serde(rename_all = "kebab-case")]
 pub enum AfterRestart {
     /// Resume those whose memory was saved, and restart those that have services or an entrypoint.
-    #[default]
     Auto,
     /// Leave them stopped and report the reason.
     Stop,
-    /// Resume or restart them.
+    /// Resume or restart them. A failover also restarts them, so the length of an outage makes no difference.
+    #[default]
     Start,
 }
 

@@ -21,7 +21,7 @@ fn the_policy_decides_which_sandboxes_restart() {
     let table = [
         (AfterRestart::Auto, &plain, false),
         (AfterRestart::Auto, &server, true),
-        (AfterRestart::Start, &plain, true),
+        (AfterRestart::default(), &plain, true),
         (AfterRestart::Stop, &server, false),
         (AfterRestart::Stop, &volume, true),
     ];
