@@ -151,7 +151,8 @@ impl CheckpointSchedule {
         let interval = self.policy.as_ref().and_then(|policy| policy.interval);
         self.next_at = match (container, interval) {
             (Container::Serving, Some(interval)) => {
-                self.delay = (self.delay * 2).min(interval);
+                // The delay is still zero if a request came before the sandbox served.
+                self.delay = (self.delay * 2).max(INITIAL_DELAY).min(interval);
                 let cooldown = self.record_check(has_changed, interval, now);
                 let delay = if std::mem::take(&mut self.has_activity) {
                     cooldown.min(self.delay)
