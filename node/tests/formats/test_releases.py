@@ -124,14 +124,15 @@ class StoredRelease:
             self.check_snapshots_and_checkpoints(client)
 
     def check_preview_tokens(self, client, is_restored):
-        """The stored token has no issuer, so it opens only the application's ports, and a restore revokes it."""
+        """A restore revokes the stored token. Without an issuer, it opens only the application's ports."""
         application, terminal = (client.get(f"/sandbox/running/ports/{port}/preview-url") for port in (8000, 22222))
         toolbox = f"http://127.0.0.1{client.toolbox('running')}/version"
 
         def accepted(token):
             return [client.accepts_preview_token(url, token) for url in (application["url"], terminal["url"], toolbox)]
 
-        self.assertEqual(accepted(self.stored["preview_token"]), [not is_restored, False, False])
+        opens_all = self.stored.get("preview_token_has_issuer", False) and not is_restored
+        self.assertEqual(accepted(self.stored["preview_token"]), [not is_restored, opens_all, opens_all])
         self.assertEqual(accepted(application["token"]), [True, True, True])
 
     def check_records(self, client, ignored):

@@ -109,6 +109,8 @@ class Contents:
         if since("0.5.0"):
             client.call("PATCH", "/api/cluster/config", set={"timing.node_down_after_ms": "30000"})
             self.paths.append("/api/cluster/config")
+        if since("0.6.0"):
+            client.call("POST", "/e2b/secrets", name="for-header-rules", value="header-value")
 
     def store_sandboxes(self):
         client = self.client
@@ -119,6 +121,8 @@ class Contents:
         if since("0.2.0"):
             self.write("stopped", "/data/file", "volume content")
             self.expected["requests"]["stopped"] = {"x-token": "secret-value"}
+        if since("0.6.0"):
+            self.store_volume_version()
         self.change_state("stopped", "stop", "stopped")
 
         self.create("archived")
@@ -147,6 +151,14 @@ class Contents:
         self.delete("deleted")
         self.paths += [f"/api/sandbox/{name}" for name in self.expected["files"]]
         self.expected["preview_token"] = client.get("/sandbox/running/ports/8000/preview-url")["token"]
+        self.expected["preview_token_has_issuer"] = since("0.6.0")
+
+    def store_volume_version(self):
+        """Only a stopped sandbox keeps the volume's earlier files from being collected."""
+        self.create("pinned", volumes=[{"volumeId": "shared@latest", "mountPath": "/data"}])
+        self.expected["files"]["pinned"]["/data/file"] = self.expected["files"]["stopped"]["/data/file"]
+        self.change_state("pinned", "stop", "stopped")
+        self.write("stopped", "/data/file", "newer volume content")
 
     def store_e2b_sandbox(self):
         options = {"templateID": "imported", "timeout": 600, "autoPause": True, "metadata": {"a": "b", **GVISOR}}
