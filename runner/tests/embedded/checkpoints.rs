@@ -42,10 +42,14 @@ pub async fn take_checkpoint(runtime: &dyn Runtime, since: Option<u64>) -> Check
     checkpoint
 }
 
-pub async fn read(Changes { mut layer, mark, replaces, .. }: Changes) -> Checkpoint {
+pub async fn read(changes: Changes) -> Checkpoint {
+    try_read(changes).await.unwrap()
+}
+
+async fn try_read(Changes { mut layer, mark, replaces, .. }: Changes) -> std::io::Result<Checkpoint> {
     let mut tar = Vec::new();
-    layer.read_to_end(&mut tar).await.unwrap();
-    Checkpoint { tar, mark, replaces }
+    layer.read_to_end(&mut tar).await?;
+    Ok(Checkpoint { tar, mark, replaces })
 }
 
 const LIST: &str = "cd / && find root usr bin home | sort | xargs stat -c '%n %F %a %u %g %Y'; md5sum /root/*.txt /root/old/*";
@@ -96,13 +100,16 @@ fn precopy(host: &Host) {
                 .await
                 .unwrap()
         );
-        let precopied = runtime
-            .checkpoints()
-            .unwrap()
-            .read_ahead(incarnation(1, 1), Some(since), LayerFormat::Oci)
-            .await
-            .unwrap();
-        let precopied = read(precopied.expect("80 MB is enough to pre-copy")).await;
+        let precopy = async |since| {
+            let checkpoints = runtime.checkpoints().unwrap();
+            let changes = checkpoints.read_ahead(incarnation(1, 1), since, LayerFormat::Oci).await.unwrap();
+            try_read(changes.expect("80 MB is enough to pre-copy")).await
+        };
+        let precopied = match precopy(Some(since)).await {
+            // The writer has moved a link during the walk. The reconciler then reads the whole disk too.
+            Err(error) if error.to_string().contains("hard links") => precopy(None).await.unwrap(),
+            result => result.unwrap(),
+        };
         assert!(precopied.tar.len() > 60_000_000);
         run(&harness.runner, 1, "touch /root/stop; while ! [ -e /root/stopped ]; do sleep 0.1; done").await;
         let last = take_checkpoint(&*runtime, Some(precopied.mark)).await;
@@ -114,7 +121,7 @@ fn precopy(host: &Host) {
         let again = take_checkpoint(&*runtime, Some(since)).await;
         assert!(again.tar.len() > 60_000_000, "the older mark still yields all changes");
 
-        stack.truncate(stack.len() - precopied.replaces.unwrap() as usize);
+        stack.truncate(precopied.replaces.map_or(0, |replaced| stack.len() - replaced as usize));
         stack.extend([precopied, last]);
         let tars: Vec<_> = stack.into_iter().map(|checkpoint| checkpoint.tar).collect();
         host.images.stack(IMAGE, "checkpoint", &tars);
