@@ -53,9 +53,13 @@ SPLIT: dict[str, Callable[[str], str]] = {
     "atoll-chaos-tests/real": lambda test: test,
     "atoll-runner-tests/embedded": lambda test: "exhaustion" if "exhaustion_of_" in test else "",
 }
-# These jobs exhaust the host's memory and disk on purpose, which can cost another job's cluster its Raft leader.
-# They run after all other tests.
-EXCLUSIVE = ["atoll-runner-tests/embedded exhaustion"]
+# These jobs run alone, after all other tests.
+EXCLUSIVE = [
+    # It exhausts the host's memory and disk on purpose, which can cost another job's cluster its Raft leader.
+    "atoll-runner-tests/embedded exhaustion",
+    # Its sandboxes start hundreds of processes within the SDK's timeouts, and would yield the CPU to another job.
+    "atoll-node/e2e gvisor",
+]
 # The longest jobs start first, so that none of them runs alone at the end.
 LONGEST = [
     "atoll-node/e2e embedded",
