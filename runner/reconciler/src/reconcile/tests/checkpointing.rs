@@ -297,8 +297,8 @@ fn a_request_during_adoption_does_not_repeat_checkpoints_without_pause() {
     let mut harness = Harness::with_existing(vec![found(1, 1, FoundState::Running)]);
     harness.assign(1, 1, Desired::Running, Phase::Running).set_policy(1, Some(INTERVAL), Some(checkpoint(7)));
 
-    harness.handle(Event::Save(incarnation(1, 1))).ok(1);
-    assert_eq!(harness.operations(), ["Adopt g1", "Checkpoint g1"]);
+    harness.handle(Event::Save(incarnation(1, 1))).ok(1).ok(1);
+    assert_eq!(harness.operations(), ["Adopt g1", "SetEgress g1", "Checkpoint g1"]);
     harness.complete_checkpoint(1, Ok(Some(checkpoint(8))));
 
     assert_eq!(harness.seconds_until_operation(), Some(5));
