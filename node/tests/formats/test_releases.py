@@ -99,11 +99,12 @@ class StoredRelease:
         (ROOT / directory).rename(DATA)
         # Without a stored boot ID, a node cannot tell a reboot from a crash of the sandbox.
         has_boot_id = (DATA / "n1/runner/boot-id").exists()
+        restarts = 'after_restart = "start"' in (DATA / "n1/node.toml").read_text()
         for sandbox in self.stored["stopped_by_reboot"]:
             response = self.stored["responses"][f"/api/sandbox/{sandbox}"]
             if not has_boot_id:
                 response["state"] = "error"
-            elif response["state"] == "paused":
+            elif not restarts:
                 response |= {"state": "stopped", "desiredState": "stopped"}
             # The node may save the disk before it learns that the sandbox no longer runs.
             if response.get("backupState") == "None":
