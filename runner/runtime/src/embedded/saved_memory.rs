@@ -390,6 +390,8 @@ fn install(
         let state_dir = create_dir_beneath(&fs_dir(&sandbox.dir).join("upper"), DAEMON_STATE_DIR)?;
         tree_copy::copy(File::open(&files)?.into(), state_dir)?;
     }
+    // After a power cut, the processes must not resume without these files.
+    syncfs(File::open(fs_dir(&sandbox.dir))?)?;
     sandbox.update_record(|record| {
         record.programs = Some(versions);
         record.is_suspended = true;

@@ -81,13 +81,7 @@ impl Disks {
             copy_sparse(&self.template(gib)?, &image(dir))?;
         }
         self.mount(dir)?;
-        let root = fs_dir(dir);
-        for name in ["upper", "work", "etc"] {
-            let path = root.join(name);
-            fs::create_dir_all(&path)?;
-            fs::set_permissions(&path, fs::Permissions::from_mode(0o755))?;
-        }
-        Ok(())
+        create_layout(&fs_dir(dir))
     }
 
     /// Succeeds if it is already mounted.
@@ -237,6 +231,9 @@ impl Disks {
         if path.exists() {
             return Ok(path);
         }
+        // A new disk is not synced, so directories that were not in its template might not survive a power cut.
+        let layout = self.templates.join("layout");
+        create_layout(&layout)?;
         let partial = self.templates.join(format!("ext4-{gib}g.{}.partial", rand::random::<u64>()));
         let file = File::options().write(true).create_new(true).mode(0o600).open(&partial);
         file?.set_len(u64::from(gib) * GIB)?;
@@ -249,7 +246,8 @@ impl Disks {
                 "-E",
                 "lazy_itable_init=1,lazy_journal_init=1,nodiscard,root_owner=0:0",
             ])
-            .arg(&partial)
+            .arg("-d")
+            .args([&layout, &partial])
             .stdin(Stdio::null())
             .output()
             .map_err(|error| {
@@ -265,6 +263,15 @@ impl Disks {
         fs::rename(&partial, &path)?;
         Ok(path)
     }
+}
+
+fn create_layout(root: &Path) -> io::Result<()> {
+    for name in ["upper", "work", "etc"] {
+        let path = root.join(name);
+        fs::create_dir_all(&path)?;
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o755))?;
+    }
+    Ok(())
 }
 
 pub(crate) fn fs_dir(dir: &Path) -> PathBuf {
@@ -336,7 +343,7 @@ fn is_mounted(mount_point: &Path) -> io::Result<bool> {
 }
 
 /// Copies a file without filling its holes.
-fn copy_sparse(from: &Path, to: &Path) -> io::Result<()> {
+pub(super) fn copy_sparse(from: &Path, to: &Path) -> io::Result<()> {
     let source = File::open(from)?;
     let target = File::options().write(true).create_new(true).mode(0o600).open(to)?;
     let bytes = source.metadata()?.len();
@@ -417,11 +424,11 @@ mod tests {
     use std::os::unix::fs::FileExt;
 
     use super::*;
-    use crate::embedded::storage::test_mount::TestMount;
+    use crate::embedded::storage::test_mount::{TestMount, after_power_cut};
 
     /// Replaces synced files, and returns their contents after a power cut that only their directory has reached.
     fn replace_files_and_cut_power(disks: &Disks, disk: &Path) -> Vec<Option<String>> {
-        let (upper, copy) = (fs_dir(disk).join("upper"), disk.with_extension("copy"));
+        let upper = fs_dir(disk).join("upper");
         let names = || (0..64).map(|number| number.to_string());
         names().for_each(|name| fs::write(upper.join(name), "old").unwrap());
         syncfs(File::open(&upper).unwrap()).unwrap();
@@ -431,13 +438,24 @@ mod tests {
         }
         File::open(&upper).unwrap().sync_all().unwrap();
 
-        fs::create_dir(&copy).unwrap();
-        copy_sparse(&image(disk), &image(&copy)).unwrap();
-        disks.mount(&copy).unwrap();
-        let contents =
-            names().map(|name| fs::read_to_string(fs_dir(&copy).join("upper").join(name)).ok()).collect();
-        disks.destroy(&copy).unwrap();
-        contents
+        after_power_cut(disks, disk, |copy| {
+            names().map(|name| fs::read_to_string(fs_dir(copy).join("upper").join(name)).ok()).collect()
+        })
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn a_new_disk_has_its_directories_after_a_power_cut() {
+        let dir = tempfile::tempdir().unwrap();
+        let (disks, disk) = (Disks::open(dir.path().join("templates")).unwrap(), dir.path().join("disk"));
+        disks.create(&disk, 1).unwrap();
+
+        let found = after_power_cut(&disks, &disk, |copy| {
+            ["upper", "work", "etc"].map(|name| fs_dir(copy).join(name).is_dir())
+        });
+
+        disks.destroy(&disk).unwrap();
+        assert_eq!(found, [true; 3]);
     }
 
     #[test]

@@ -1,11 +1,12 @@
 //! Temporary file systems for tests.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use rustix::mount::{UnmountFlags, unmount};
 
+use super::disk::{self, Disks};
 use crate::embedded::sys::SYSTEM_PATH;
 
 /// A file system that stays mounted until dropped.
@@ -42,6 +43,17 @@ impl Drop for TestMount {
 pub(crate) fn format(image: &Path, file_system: &str, bytes: u64) {
     File::create(image).unwrap().set_len(bytes).unwrap();
     run(Command::new(format!("mkfs.{file_system}")).arg("-q").arg(image));
+}
+
+/// Calls `read` with the directory of a copy of the disk, which lacks everything that is only in the page cache.
+pub(crate) fn after_power_cut<T>(disks: &Disks, dir: &Path, read: impl FnOnce(&Path) -> T) -> T {
+    let copy = dir.with_extension("copy");
+    fs::create_dir(&copy).unwrap();
+    disk::copy_sparse(&disk::image(dir), &disk::image(&copy)).unwrap();
+    disks.mount(&copy).unwrap();
+    let found = read(&copy);
+    disks.destroy(&copy).unwrap();
+    found
 }
 
 fn run(command: &mut Command) {

@@ -7,7 +7,7 @@
 //!
 //! A read-only version of a volume is an overlay of the layers of one of its restore points, on any host.
 
-use std::fs::{self, Permissions};
+use std::fs::{self, File, Permissions};
 use std::io::{self, Read};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt;
@@ -17,7 +17,7 @@ use std::process::{Command, Stdio};
 use atoll_api::sandbox::VolumeMount;
 use rustix::fs::{
     AtFlags, CWD, Gid, Mode, OFlags, ResolveFlags, Uid, XattrFlags, chownat, lsetxattr, mkdirat, open,
-    openat2,
+    openat2, syncfs,
 };
 use rustix::io::Errno;
 use rustix::mount::{MountAttrFlags, OpenTreeFlags, open_tree};
@@ -64,7 +64,9 @@ pub(crate) fn create(mounter: &Mounter, dir: &Path, layers: &[PathBuf]) -> io::R
             copy(&root.join(VOLUME_DIR), &volume_dir)
         })?;
     }
-    Ok(lsetxattr(&volume_dir, OPAQUE_XATTR, b"y", XattrFlags::empty())?)
+    lsetxattr(&volume_dir, OPAQUE_XATTR, b"y", XattrFlags::empty())?;
+    // After a power cut, an incomplete copy would become the volume's next restore point.
+    Ok(syncfs(File::open(&volume_dir)?)?)
 }
 
 fn copy(from: &Path, to: &Path) -> io::Result<()> {
@@ -197,7 +199,7 @@ pub(crate) fn user_id(root: &OwnedFd, user: &str) -> io::Result<u32> {
     let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS | ResolveFlags::NO_XDEV;
     let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let file = match openat2(root, "etc/passwd", flags, Mode::empty(), resolve) {
-        Ok(file) => fs::File::from(file),
+        Ok(file) => File::from(file),
         Err(_) => return Ok(OWNER),
     };
     if !file.metadata()?.is_file() {
@@ -244,7 +246,7 @@ pub(super) fn create_user_namespace(map: &str) -> io::Result<OwnedFd> {
         for file in ["uid_map", "gid_map"] {
             fs::write(dir.join(file), map)?;
         }
-        fs::File::open(dir.join("ns/user")).map(OwnedFd::from)
+        File::open(dir.join("ns/user")).map(OwnedFd::from)
     })();
     drop(process.stdin.take());
     process.wait()?;
@@ -259,6 +261,26 @@ mod tests {
     use atoll_api::ids::{RegionOrdinal, SandboxId};
 
     use super::*;
+    use crate::embedded::storage::disk::Disks;
+    use crate::embedded::storage::test_mount::after_power_cut;
+
+    #[test]
+    #[ignore = "needs root"]
+    fn a_restored_volume_has_its_files_after_a_power_cut() {
+        let dir = tempfile::tempdir().unwrap();
+        let [templates, disk, layer, scratch] =
+            ["templates", "disk", "layer", "scratch"].map(|name| dir.path().join(name));
+        fs::create_dir_all(layer.join(VOLUME_DIR)).unwrap();
+        fs::write(layer.join(VOLUME_DIR).join("file"), "saved").unwrap();
+        let disks = Disks::open(templates).unwrap();
+        disks.create(&disk, 1).unwrap();
+
+        create(&Mounter::new(scratch, false), &disk, &[layer]).unwrap();
+
+        let found = after_power_cut(&disks, &disk, |copy| fs::read_to_string(data_dir(copy).join("file")));
+        disks.destroy(&disk).unwrap();
+        assert_eq!(found.unwrap(), "saved");
+    }
 
     #[test]
     fn finds_uid_by_name() {
