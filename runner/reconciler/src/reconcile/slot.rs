@@ -276,15 +276,15 @@ impl Slot {
             self.container = Container::Absent;
             return;
         }
-        let did_run = matches!(assignment.phase, Phase::Running | Phase::Paused | Phase::Resuming);
+        let did_run =
+            matches!(assignment.phase, Phase::Running | Phase::Pausing | Phase::Paused | Phase::Resuming);
+        let is_lost = assignment.phase == Phase::Lost;
         match (restarted, assignment.desired) {
-            (Some(policy), Desired::Running)
-                if did_run && policy.restarts(&assignment.spec) || assignment.phase == Phase::Lost =>
-            {
+            (Some(policy), Desired::Running) if did_run && policy.restarts(&assignment.spec) || is_lost => {
                 self.cold_start_reason = Some((TerminationReason::NodeRestarted, REBOOTED.to_owned()));
                 return;
             }
-            (Some(_), Desired::Running | Desired::Paused) if did_run => {
+            (Some(_), Desired::Running | Desired::Paused) if did_run || is_lost => {
                 let reason = if assignment.phase == Phase::Running { RESTARTED } else { MEMORY_LOST };
                 return self.interrupt(assignment.desired_version, reason);
             }

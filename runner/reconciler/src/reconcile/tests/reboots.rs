@@ -4,8 +4,17 @@ use super::*;
 
 /// Returns a node that has rebooted while it ran a sandbox with this specification.
 fn rebooted(policy: AfterRestart, state: FoundState, spec: &RunnerSpec) -> Harness {
-    let mut assignments =
-        std::mem::take(&mut Harness::new().assign(1, 1, Desired::Running, Phase::Running).assignments);
+    rebooted_in(Desired::Running, Phase::Running, policy, state, spec)
+}
+
+fn rebooted_in(
+    desired: Desired,
+    phase: Phase,
+    policy: AfterRestart,
+    state: FoundState,
+    spec: &RunnerSpec,
+) -> Harness {
+    let mut assignments = std::mem::take(&mut Harness::new().assign(1, 1, desired, phase).assignments);
     assignments.get_mut(&sandbox(1)).unwrap().spec = Arc::new(spec.clone());
     let fresh = Harness::with_existing(vec![found(1, 1, state)]);
     let mut harness = Harness { core: fresh.core.after_restart(policy), assignments, ..fresh };
@@ -36,6 +45,17 @@ fn the_policy_decides_which_sandboxes_restart() {
         } else {
             assert!(matches!(harness.reports()[..], [ReportKind::Interrupted { .. }]), "{policy:?}");
         }
+    }
+}
+
+/// A request wakes a stopped sandbox, but not a failed one.
+#[test]
+fn a_pause_whose_memory_was_not_saved_ends_as_a_stop() {
+    for phase in [Phase::Pausing, Phase::Paused, Phase::Lost] {
+        let mut harness =
+            rebooted_in(Desired::Paused, phase.clone(), AfterRestart::default(), EXITED, &spec());
+
+        assert!(matches!(harness.reports()[..], [ReportKind::Interrupted { .. }]), "{phase:?}");
     }
 }
 
