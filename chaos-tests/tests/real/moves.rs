@@ -83,8 +83,8 @@ async fn assert_tokens_still_work(world: &World, sandbox: &Sandbox, signed: &str
 async fn corrupt_replica(world: Arc<World>) -> Result<()> {
     const MARK: &str = "to be damaged";
     let sandbox = world.create_started_with(world.random_node(), &[("atoll/copies", "2")]).await?;
-    world.exec(sandbox.owner, &sandbox.id, &format!("sh -c 'echo {MARK} > ~/file'")).await?;
     let before: Vec<_> = world.nodes().into_iter().flat_map(|node| blobs(&world, node)).collect();
+    world.exec(sandbox.owner, &sandbox.id, &format!("sh -c 'echo {MARK} > ~/file'")).await?;
     let path = format!("/sandbox/{}", sandbox.id);
     world.api(sandbox.owner, Method::POST, &format!("{path}/backup"), None).await?;
     let on_all = || async {
