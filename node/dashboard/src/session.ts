@@ -44,9 +44,9 @@ export function getApiKey(): string | null {
 /** Returns the user's API key or ID token. */
 export async function getToken(): Promise<string | undefined> {
   const token = currentApiKey ?? (await getIdToken())
-  // The renewal failed, or another window has logged out.
-  if (hasSession && !token) reloadPage()
-  return token
+  if (token || !hasSession) return token
+  // The user has logged out, or the renewal failed. The caller's request would fail, so it waits for the reload.
+  return new Promise(reloadPage)
 }
 
 export async function getAuthHeaders(): Promise<Record<string, string>> {
